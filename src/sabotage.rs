@@ -124,6 +124,16 @@ pub(crate) enum UnitSabotage {
     MinorityShowsFork,
     /// A topic that one node lacks counts as deleted.
     MinorityConfirmsDeletion,
+    /// The start of a log at one node counts for the whole cluster.
+    MinorityShowsStart,
+    /// A message below the known start of a log is taken for one of that log.
+    StartFallIgnored,
+    /// A message that is newer than later ones is taken for one of the same log.
+    AppendTimeIgnored,
+    /// A different message counts as a purge before a lookup has ruled out a recreation.
+    ContradictionUnconfirmed,
+    /// The policy `follow` copies an older topic that was never listed.
+    OlderTopicFollowed,
     /// The policy `follow` copies a log that shares messages with the copy.
     ForkFollowed,
 }

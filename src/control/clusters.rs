@@ -4,13 +4,14 @@
 //! single server pays nothing. All sources of the cluster share the task.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Control;
 use crate::admin_client::Surveyor;
+use crate::batch::TopicName;
 use crate::config::{ClusterPlan, IdlePace, MirrorOptions, MirrorPlan};
 use crate::ingest::evidence::{Evidence, TopicScope};
 use crate::shard::cluster::view::{ClusterView, Quorum};
@@ -33,6 +34,8 @@ struct ClusterWatch {
     view: RefCell<ClusterView>,
     has_task: Cell<bool>,
     is_hurried: Cell<bool>,
+    /// The partitions whose starts readers have asked to be compared.
+    wanted_starts: RefCell<BTreeSet<(TopicName, u32)>>,
     is_ending: Cell<bool>,
 }
 
@@ -44,6 +47,7 @@ impl Clusters {
                 view: RefCell::new(ClusterView::unknown()),
                 has_task: Cell::new(false),
                 is_hurried: Cell::new(false),
+                wanted_starts: RefCell::default(),
                 is_ending: Cell::new(false),
             })
         });
@@ -72,6 +76,12 @@ impl Clusters {
     /// Has the nodes of every cluster compared as soon as possible.
     pub fn hurry(&self) {
         self.watches.borrow().values().for_each(|watch| watch.is_hurried.set(true));
+    }
+
+    pub fn compare_starts(&self, cluster: &str, topic: TopicName, partition: u32) {
+        if let Some(watch) = self.watches.borrow().get(cluster) {
+            watch.wanted_starts.borrow_mut().insert((topic, partition));
+        }
     }
 
     /// Whether a task may have sessions to log out before the process ends.
@@ -109,6 +119,9 @@ async fn run(control: Rc<Control>, key: Arc<str>, watch: Rc<ClusterWatch>) {
         let has_other_sources = std::mem::replace(&mut sources, source_ids(&control)) != sources;
         if watch.is_hurried.take() || has_other_sources {
             surveyor.survey.hurry();
+        }
+        for (topic, partition) in watch.wanted_starts.take() {
+            surveyor.survey.compare_starts(topic, partition);
         }
         if is_use_outdated || has_other_sources {
             let usage = ClusterUse::of(&control, &key);

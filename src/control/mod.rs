@@ -475,6 +475,9 @@ impl Control {
                 grants.into_iter().for_each(|(shard, grant)| self.shards.send(shard, grant));
                 return;
             }
+            ShardMessage::CompareStarts { cluster, topic, partition } => {
+                return self.clusters.compare_starts(&cluster, topic, partition);
+            }
             ShardMessage::Proven(source, proofs) => {
                 return topic_watch::share_proofs(self, &source, proofs);
             }

@@ -145,10 +145,15 @@ pub(crate) fn of_start(
     start: &TopicStart,
 ) -> Vec<(Unit, Record)> {
     let record = |offset: Option<(u32, u64)>| {
-        let TopicStart { seen_at, found, .. } = *start;
-        let initial_offset = start.initial_offset.clone();
-        let offsets = offset.into_iter().collect();
-        let starts = [(topic.clone(), TopicStart { seen_at, found, initial_offset, offsets })];
+        let time = offset.and_then(|(id, _)| Some((id, *start.append_times.get(&id)?)));
+        let own = TopicStart {
+            seen_at: start.seen_at,
+            found: start.found,
+            initial_offset: start.initial_offset.clone(),
+            offsets: offset.into_iter().collect(),
+            append_times: time.into_iter().collect(),
+        };
+        let starts = [(topic.clone(), own)];
         let control = ControlState::with_starts(starts);
         let unit = Unit::of_topic(source, topic.clone(), offset.map(|(partition, _)| partition));
         (unit, Record { control, file: None })

@@ -325,6 +325,11 @@ impl PartitionInfo {
         if is_unwritten { 0 } else { self.current_offset.saturating_add(1) }
     }
 
+    /// The offset of the first message. It is too high if the log has holes.
+    pub(crate) fn start(&self) -> u64 {
+        self.end().saturating_sub(self.messages_count)
+    }
+
     /// Whether the partition has had no message yet, and was created after `time`.
     ///
     /// Iggy 0.9 reuses the id of a deleted topic at once. Until it has removed the old partition,

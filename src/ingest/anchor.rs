@@ -161,6 +161,11 @@ impl Anchor {
         self.overlaps_left = self.overlaps_left.saturating_sub(1);
     }
 
+    /// The latest reply that has brought an anchor.
+    pub fn latest(&self) -> Option<AnchorReply> {
+        self.latest
+    }
+
     /// Takes a reply that has missed its tie.
     pub fn handle_miss(&mut self) {
         self.require_overlap();

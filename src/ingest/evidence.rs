@@ -42,14 +42,28 @@ pub(crate) struct AgreedTopic {
     /// Whether a majority of the replicas has certainly answered, which on Iggy 0.10 may be kept by
     /// only some of the nodes.
     pub has_replica_majority: bool,
+    /// Whether a majority of the nodes answers, and shows the topic as the cluster has it. A silent
+    /// node counts as having every message, so without that a lost tail could pass for the log.
+    pub has_majority_in_step: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AgreedPartition {
     /// No message from this offset on was committed.
     pub end: u64,
+    pub start: AgreedStart,
     /// The last time at which the majority lacked the partition, by the control thread's clock.
     pub absent_at: Option<Millis>,
+}
+
+/// Where a partition's log begins. Each replica trims by itself, so the nodes may differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AgreedStart {
+    /// A majority has no message below `lacks_below`, and a majority has one at or below
+    /// `holds_from`. The two differ while a node is silent.
+    Counted { lacks_below: u64, holds_from: u64 },
+    /// On Iggy 0.10 only the partition's primary can be polled, and no purge can lower its start.
+    AtPrimary,
 }
 
 /// The latest comparison in which a majority of the nodes has answered.

@@ -37,6 +37,7 @@ pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, Run, Verify};
 use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::statefile::witness::AppendTime;
 use crate::time::{Millis, UnixMicros};
 
 /// Longest pause between two polls of an idle partition.
@@ -66,6 +67,8 @@ pub struct Reader {
     cursor: u64,
     /// The message before the cursor, if it is known.
     last_read_fingerprint: Option<Fingerprint>,
+    /// The message that the latest [`Outcome::OtherHistory`] has found in its place.
+    other_message: Option<Fingerprint>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
@@ -117,6 +120,7 @@ impl Reader {
             record_verification: verify,
             cursor: 0,
             last_read_fingerprint: None,
+            other_message: None,
             awaits_initial_offset: false,
             anchor: Anchor::default(),
             can_poll_by_time: false,
@@ -187,6 +191,17 @@ impl Reader {
     /// The offset and the fingerprint of the message before the cursor, if it is known.
     pub(crate) fn last_read(&self) -> Option<(u64, Fingerprint)> {
         self.cursor.checked_sub(1).zip(self.last_read_fingerprint)
+    }
+
+    /// The message that an [`Outcome::OtherHistory`] has found before the cursor.
+    pub(crate) fn other_message(&self) -> Option<(u64, Fingerprint)> {
+        self.cursor.checked_sub(1).zip(self.other_message)
+    }
+
+    /// The append time of the latest message that the reader's own polls have brought.
+    pub(crate) fn append_time(&self) -> Option<AppendTime> {
+        let reply = self.anchor.latest().filter(|it| it.next_offset <= self.cursor)?;
+        Some(AppendTime { offset: reply.next_offset.checked_sub(1)?, micros: reply.appended_at.0 })
     }
 
     /// Treats the reported `end` as equal to the cursor, because a crash has lost all messages in
@@ -731,7 +746,7 @@ impl Reader {
     /// Checks that a reply begins at the requested offset. If the poll read the last message again,
     /// checks that it is unchanged and removes it. Messages before a hole are kept, and the next
     /// poll finds the hole.
-    fn check_reply_continuity(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
+    fn check_reply_continuity(&mut self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
             return Err(Outcome::Wrong(format!("asked for offset {asked}, got {first}")));
@@ -749,6 +764,7 @@ impl Reader {
         };
         let seen = run.first().map(|message| fingerprint(&message));
         if seen != Some(expected) && !sabotage::is(Sabotage::ForkNotNoticed) {
+            self.other_message = seen;
             return Err(Outcome::OtherHistory(format!(
                 "offset {asked} holds another message than the one read there: expected \
                  {expected}, \

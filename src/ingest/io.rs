@@ -50,6 +50,8 @@ impl SourceCtx<'_> {
 pub(crate) enum Action {
     /// The Iggy cluster with this key has several nodes, which must be compared.
     CompareNodes(Arc<str>),
+    /// The node that is read lacks the first messages of this partition. Another one may have them.
+    CompareStarts { cluster: Arc<str>, topic: crate::batch::TopicName, partition: u32 },
     /// Dial Postgres and log in, answered by [`SourceEvent::Pg`].
     PgConnect { conn: PgConnId, login: Arc<PostgresLogin>, replication: bool },
     /// Work on a Postgres connection, answered by [`SourceEvent::Pg`].

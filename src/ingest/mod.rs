@@ -14,6 +14,7 @@ pub mod iggy;
 pub(crate) mod iggy_routed;
 pub(crate) mod import;
 pub(crate) mod io;
+pub(crate) mod log_identity;
 pub(crate) mod mqtt;
 pub(crate) mod pg_io;
 mod pg_session;

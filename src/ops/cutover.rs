@@ -306,7 +306,7 @@ impl Cutover<'_> {
         let mirror = &self.mirror;
         let inventory = self.connections.run(async |both| {
             both.up.expire_view();
-            let inventory = UpstreamInventory::read(config, source, both, &saved).await;
+            let inventory = UpstreamInventory::read(config, source, both, &saved, &files).await;
             both.confirm_upstream(|| mirror.status().ok().flatten()).and(inventory)
         });
         match inventory {
@@ -337,10 +337,10 @@ impl Cutover<'_> {
     }
 
     fn read_remaining_nodes(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
-        let (_, saved) = self.read_state()?;
+        let (files, saved) = self.read_state()?;
         let Cutover { config, source, .. } = *self;
         Ok(self.connections.run(async |both| {
-            UpstreamInventory::read_remaining_nodes(config, source, both, &saved).await
+            UpstreamInventory::read_remaining_nodes(config, source, both, &saved, &files).await
         }))
     }
 

@@ -22,7 +22,7 @@ use super::mirror::idling::topic_proof::TopicProof;
 use super::pipeline::leaving::RemovedSource;
 use super::routed::RoutedFeedSpec;
 use super::snapshot::ShardStatus;
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::{FeedId, SourceKey, TopicName};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_mailbox::*;
@@ -79,6 +79,8 @@ pub(crate) enum ShardMessage {
     OversizePermitWanted { feed: FeedId },
     /// The feed returns the oversize permit, or withdraws its request for it.
     OversizePermitReleased { feed: FeedId },
+    /// A feed's node lacks the first messages of this partition, and no majority confirms that.
+    CompareStarts { cluster: Arc<str>, topic: TopicName, partition: u32 },
     /// A line for the log. It is a warning if `unusual` is set.
     Note { source: SourceKey, unusual: bool, text: String },
     /// The result of an operator's command: of [`Input::Abandon`] or of [`Input::Snapshot`].

@@ -6,7 +6,7 @@
 //! the list short: a span is at most [`SPAN_GROWTH`] times as long as its distance from the newest
 //! ack. The lists are saved with the positions, because the daemon may die with the server.
 //!
-//! The same entry of the state file holds the [`Backlog`] of each mirror feed that is behind.
+//! The same entry of the state file holds what each mirror feed knows of its log, a [`SavedLog`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use twox_hash::XxHash3_64;
 use super::routed::{
     Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, OpaqueCheckpoint, RESET_KIND, RoutedState,
 };
+use super::witness::{KnownMessage, Witness};
 use super::{FeedState, OpaqueState, SourceState, StateFile, StateFiles};
 use crate::batch::Fingerprint;
 
@@ -25,8 +26,9 @@ const SPAN_GROWTH: u64 = 3;
 /// A state file holds at most this many lists, and merges their spans if there are more of those.
 /// That keeps the entry below its limit of 1 MiB (I5).
 const MAX_SAVED_SPANS: usize = 8192;
-/// The most backlogs in a state file. Each takes at most 45 bytes of that limit.
-const MAX_SAVED_BACKLOGS: usize = 8192;
+/// The most backlogs, and the most witnesses, in a state file. One of each takes at most 80 bytes
+/// of that limit.
+const MAX_SAVED_LOGS: usize = 8192;
 
 /// Consecutive acks of one destination partition. This layout is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -110,33 +112,25 @@ pub(crate) fn short_fingerprint(message: &Fingerprint) -> u32 {
     (id ^ message.hash) as u32
 }
 
-/// The messages that upstream had beyond a feed's position.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Backlog {
-    /// Upstream's end offset.
-    pub end: u64,
-    /// The first of these messages, if the feed has copied no earlier one that could show a purge.
-    pub head: Option<BacklogHead>,
+/// What a feed knows of its upstream log, apart from its position and its last message.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct SavedLog {
+    /// Upstream's end offset, if the feed was behind.
+    pub backlog_end: Option<u64>,
+    /// Its hash is a [`short_fingerprint`].
+    pub witness: Witness,
 }
 
-/// Identifies the first message of a backlog. This layout is a stored format.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct BacklogHead {
-    pub offset: u64,
-    /// The result of [`short_fingerprint`].
-    pub fingerprint: u32,
-}
-
-/// The acks and the backlogs in a source's state files, by [`entry_key`].
+/// The acks and the logs in a source's state files, by [`entry_key`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SavedAcks {
     acks: Arc<BTreeMap<u64, BalancedAcks>>,
-    backlogs: Arc<BTreeMap<u64, Backlog>>,
+    logs: Arc<BTreeMap<u64, SavedLog>>,
 }
 
 impl SavedAcks {
     /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have
-    /// neither acks nor backlogs.
+    /// neither acks nor logs.
     pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
         let of_source = files.iter().filter(|file| *file.source == *source);
         SavedAcks::of_entries(of_source.flat_map(|file| files.opaque(source, file.shard)))
@@ -146,7 +140,7 @@ impl SavedAcks {
     pub fn of_entries<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> Option<SavedAcks> {
         let entries = entries.into_iter().filter(|entry| entry.checkpoint.is_mirror_acks());
         let mut acks = BTreeMap::new();
-        let mut backlogs = BTreeMap::new();
+        let mut logs = BTreeMap::<u64, SavedLog>::new();
         for entry in entries {
             let bytes = &entry.checkpoint.bytes;
             let Ok((lists, rest)) = postcard::take_from_bytes::<Vec<(u64, BalancedAcks)>>(bytes)
@@ -156,13 +150,22 @@ impl SavedAcks {
             acks.extend(lists);
             let (ends, rest): (Vec<(u64, u64)>, _) =
                 postcard::take_from_bytes(rest).unwrap_or_default();
-            let heads: BTreeMap<u64, BacklogHead> = postcard::from_bytes(rest).unwrap_or_default();
+            // Releases up to 0.7.0 saved only the first message of a backlog as its witness.
+            let (heads, rest): (Vec<(u64, KnownMessage)>, _) =
+                postcard::take_from_bytes(rest).unwrap_or_default();
+            let witnesses: Vec<(u64, Witness)> = postcard::from_bytes(rest).unwrap_or_default();
             for (key, end) in ends {
-                backlogs.insert(key, Backlog { end, head: heads.get(&key).copied() });
+                logs.entry(key).or_default().backlog_end = Some(end);
+            }
+            for (key, head) in heads {
+                logs.entry(key).or_default().witness.message = Some(head);
+            }
+            for (key, witness) in witnesses {
+                logs.entry(key).or_default().witness = witness;
             }
         }
-        let is_empty = acks.is_empty() && backlogs.is_empty();
-        (!is_empty).then(|| SavedAcks { acks: Arc::new(acks), backlogs: Arc::new(backlogs) })
+        let is_empty = acks.is_empty() && logs.is_empty();
+        (!is_empty).then(|| SavedAcks { acks: Arc::new(acks), logs: Arc::new(logs) })
     }
 
     /// The acks that were saved together with `entry`.
@@ -170,9 +173,9 @@ impl SavedAcks {
         self.acks.get(&entry_key(entry)).cloned().unwrap_or_default()
     }
 
-    /// The backlog that was saved together with `entry`, if its feed had one.
-    pub(crate) fn backlog_of(&self, entry: &FeedState) -> Option<Backlog> {
-        self.backlogs.get(&entry_key(entry)).copied()
+    /// What was saved of the upstream log together with `entry`.
+    pub(crate) fn log_of(&self, entry: &FeedState) -> SavedLog {
+        self.logs.get(&entry_key(entry)).copied().unwrap_or_default()
     }
 
     /// Encodes a state file that feeds have moved to, together with their acks.
@@ -186,28 +189,29 @@ impl SavedAcks {
         let entry = saved.and_then(|saved| {
             SavedAcks::encode(state.feeds.iter().map(|entry| {
                 let acks = saved.acks.get(&entry_key(entry)).unwrap_or(&no_acks);
-                (entry, acks, saved.backlog_of(entry))
+                (entry, acks, saved.log_of(entry))
             }))
         });
         StateFile::new(state, entry)
     }
 
-    /// The entry of a state file that holds the acks of these feeds and their backlogs, unless they
-    /// have neither.
+    /// The entry of a state file that holds the acks of these feeds and their logs, unless there is
+    /// nothing to save.
     pub fn encode<'a>(
-        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks, Option<Backlog>)>,
+        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks, SavedLog)>,
     ) -> Option<RoutedState> {
         let mut with_acks: Vec<(&FeedState, &BalancedAcks)> = Vec::new();
         let mut ends = Vec::new();
-        let mut heads = BTreeMap::new();
-        for (entry, acks, backlog) in feeds {
+        let mut witnesses = Vec::new();
+        for (entry, acks, SavedLog { backlog_end, witness }) in feeds {
             with_acks.extend((!acks.0.is_empty()).then_some((entry, acks)));
-            if let Some(Backlog { end, head }) = backlog.filter(|_| ends.len() < MAX_SAVED_BACKLOGS)
-            {
-                ends.push((entry_key(entry), end));
-                heads.extend(head.map(|head| (entry_key(entry), head)));
-            }
+            ends.extend(backlog_end.map(|end| (entry_key(entry), end)));
+            witnesses.extend((witness != Witness::default()).then(|| (entry_key(entry), witness)));
         }
+        ends.truncate(MAX_SAVED_LOGS);
+        // An append time only saves a grace period, so such witnesses are left out first.
+        witnesses.sort_by_key(|(_, witness)| witness.probe_offset().is_none());
+        witnesses.truncate(MAX_SAVED_LOGS);
         let mut lists = 0;
         let feeds = with_acks.into_iter().take_while(|(_, acks)| {
             lists += acks.0.len();
@@ -218,11 +222,12 @@ impl SavedAcks {
         let step = spans.div_ceil(MAX_SAVED_SPANS);
         let saved: Vec<_> =
             feeds.iter().map(|(entry, acks)| (entry_key(entry), acks.coarsened(step))).collect();
-        let bytes = match (saved.is_empty(), ends.is_empty()) {
-            (true, true) => return None,
-            (false, true) => postcard::to_allocvec(&saved),
-            (_, false) if heads.is_empty() => postcard::to_allocvec(&(saved, ends)),
-            (_, false) => postcard::to_allocvec(&(saved, ends, heads)),
+        let no_heads: &[(u64, KnownMessage)] = &[];
+        let bytes = match (saved.is_empty(), ends.is_empty(), witnesses.is_empty()) {
+            (true, true, true) => return None,
+            (false, true, true) => postcard::to_allocvec(&saved),
+            (_, false, true) => postcard::to_allocvec(&(saved, ends)),
+            (_, _, false) => postcard::to_allocvec(&(saved, ends, no_heads, witnesses)),
         };
         Some(RoutedState {
             delivery: DeliveryState::default(),
@@ -251,6 +256,7 @@ fn entry_key(entry: &FeedState) -> u64 {
 mod tests {
     use super::*;
     use crate::batch::TopicName;
+    use crate::statefile::witness::AppendTime;
 
     const GOLDEN: &[u8] = include_bytes!("../../tests/golden/state/v1.mirror_acks");
 
@@ -277,14 +283,14 @@ mod tests {
     }
 
     fn bytes_of<'a>(feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>) -> Vec<u8> {
-        bytes_with_backlog(feeds, None)
+        bytes_with_log(feeds, SavedLog::default())
     }
 
-    fn bytes_with_backlog<'a>(
+    fn bytes_with_log<'a>(
         feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>,
-        backlog: Option<Backlog>,
+        log: SavedLog,
     ) -> Vec<u8> {
-        let feeds = feeds.map(|(entry, acks)| (entry, acks, backlog));
+        let feeds = feeds.map(|(entry, acks)| (entry, acks, log));
         let Checkpoint::Opaque(saved) = SavedAcks::encode(feeds).unwrap().checkpoint else {
             panic!("the acks are no slot")
         };
@@ -324,15 +330,38 @@ mod tests {
     #[test]
     fn the_format_with_the_end_of_a_backlog_is_frozen() {
         let golden = include_bytes!("../../tests/golden/state/v1.mirror_backlog");
-        let backlog = Some(Backlog { end: 55, head: None });
-        assert_eq!(bytes_with_backlog([(&entry(), &acks_of(2))].into_iter(), backlog), golden);
+        let log = SavedLog { backlog_end: Some(55), ..SavedLog::default() };
+        assert_eq!(bytes_with_log([(&entry(), &acks_of(2))].into_iter(), log), golden);
+    }
+
+    fn log_in(bytes: &[u8]) -> SavedLog {
+        let (entry, acks) = (entry(), acks_of(1));
+        let saved = SavedAcks::encode([(&entry, &acks, SavedLog::default())].into_iter());
+        let (source, feeds, captures) = ("m".into(), Vec::new(), Vec::new());
+        let state = SourceState { source, shard: 0, generation: 1, saved_at: 0, feeds, captures };
+        let mut entries = StateFile::new(state, saved).opaque_entries;
+        entries[0].checkpoint.bytes = bytes.to_vec();
+        SavedAcks::of_entries(&entries).unwrap().log_of(&entry)
     }
 
     #[test]
-    fn the_format_with_the_head_of_a_backlog_is_frozen() {
-        let golden = include_bytes!("../../tests/golden/state/v1.mirror_backlog_head");
-        let backlog =
-            Some(Backlog { end: 55, head: Some(BacklogHead { offset: 8, fingerprint: 9 }) });
-        assert_eq!(bytes_with_backlog([(&entry(), &acks_of(2))].into_iter(), backlog), golden);
+    fn the_head_of_a_backlog_that_a_release_has_saved_becomes_a_witness() {
+        let log = log_in(include_bytes!("../../tests/golden/state/v1.mirror_backlog_head"));
+        let message = Some(KnownMessage { offset: 8, hash: 9 });
+        assert_eq!(
+            (log.backlog_end, log.witness),
+            (Some(55), Witness { message, ..Witness::default() })
+        );
+    }
+
+    #[test]
+    fn the_format_with_a_witness_is_frozen() {
+        let golden = include_bytes!("../../tests/golden/state/v1.mirror_witness");
+        let message = Some(KnownMessage { offset: 8, hash: 9 });
+        let appended = Some(AppendTime { offset: 10, micros: 11 });
+        let log =
+            SavedLog { backlog_end: Some(55), witness: Witness { start: 7, message, appended } };
+        assert_eq!(bytes_with_log([(&entry(), &acks_of(2))].into_iter(), log), golden);
+        assert_eq!(log_in(golden), log);
     }
 }

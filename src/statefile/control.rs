@@ -40,6 +40,10 @@ pub(crate) struct TopicStart {
     pub initial_offset: String,
     /// The first upstream offset to copy, by partition.
     pub offsets: BTreeMap<u32, u64>,
+    /// When upstream had appended the message before each start, by its own clock. A newer message
+    /// below a start shows a purge. These times are stored in a tagged record.
+    #[serde(skip)]
+    pub append_times: BTreeMap<u32, u64>,
 }
 
 impl TopicStart {
@@ -49,7 +53,14 @@ impl TopicStart {
     /// The topic's creation time is 0 until it is first seen. `initial_offset` applies to none of
     /// its partitions, so one without an offset starts at its first message.
     pub fn imported(offsets: BTreeMap<u32, u64>, seen_at: u64) -> TopicStart {
-        TopicStart { seen_at, found: Some((0, 0)), initial_offset: Self::IMPORTED.into(), offsets }
+        let initial_offset = Self::IMPORTED.into();
+        TopicStart {
+            seen_at,
+            found: Some((0, 0)),
+            initial_offset,
+            offsets,
+            ..TopicStart::default()
+        }
     }
 
     pub fn is_imported(&self) -> bool {
@@ -178,7 +189,9 @@ impl ControlState {
     /// Adds the content of `other`. The starts of one topic are joined.
     pub fn append(&mut self, other: ControlState) {
         for (topic, mut start) in other.starts {
-            start.offsets.extend(self.starts.remove(&topic).into_iter().flat_map(|it| it.offsets));
+            let earlier = self.starts.remove(&topic).unwrap_or_default();
+            start.offsets.extend(earlier.offsets);
+            start.append_times.extend(earlier.append_times);
             self.starts.insert(topic, start);
         }
         self.stops.extend(other.stops);
@@ -191,6 +204,7 @@ impl ControlState {
         let had_facts = self.remove_partition_facts(&topic.0, partition);
         let Some(start) = self.starts.get_mut(topic) else { return had_facts };
         let had_offset = start.offsets.remove(&partition).is_some();
+        start.append_times.remove(&partition);
         let is_last = start.offsets.is_empty();
         if is_last {
             self.starts.remove(topic);
@@ -244,12 +258,22 @@ mod tests {
         assert!(!Recopy::IntoEmpty.may_append_to(7));
     }
 
+    #[test]
+    fn the_append_times_of_starts_are_frozen() {
+        let golden = include_bytes!("../../tests/golden/state/v1.control_append_times");
+        let mut state = sample();
+        state.starts.values_mut().for_each(|start| start.append_times = [(1, 950)].into());
+        assert_eq!(ControlState::decode(golden, "file").unwrap(), state);
+        assert_eq!(state.encode(), golden);
+    }
+
     fn sample() -> ControlState {
         let start = TopicStart {
             seen_at: 1_000,
             found: Some((900, 2)),
             initial_offset: "latest".into(),
             offsets: [(0, 70), (1, 300)].into(),
+            ..TopicStart::default()
         };
         let causes = [
             StopCause::Diverged(Divergence::OtherMessages),

@@ -23,6 +23,7 @@ pub(crate) mod routed;
 mod samples;
 pub(crate) mod snapshots;
 pub mod store;
+pub(crate) mod witness;
 
 use crate::batch::{DeltaPiece, Fingerprint, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 

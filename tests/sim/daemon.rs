@@ -272,6 +272,11 @@ impl Daemon {
                     self.link.get_or_insert_with(|| LinkWorker::new(&self.plan, number, feed));
                 link.handle_request(world, &mut self.wires, *request);
             }
+            Output::ToControl(ShardMessage::CompareStarts { cluster, topic, partition }) => {
+                if let Some(task) = self.surveys.get_mut(&world.cluster(&cluster)) {
+                    task.compare_starts(topic, partition);
+                }
+            }
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {
                 let again = shard.remover.reload(removed, number, world).into_iter();

@@ -119,6 +119,11 @@ impl SurveyTask {
         self.wake = self.wake.min(self.survey.poll_timeout().0);
     }
 
+    pub fn compare_starts(&mut self, topic: TopicName, partition: u32) {
+        self.survey.compare_starts(topic, partition);
+        self.wake = 0;
+    }
+
     fn hurry(&mut self) {
         self.survey.hurry();
         self.wake = 0;

@@ -14,12 +14,13 @@ use twox_hash::XxHash3_64;
 
 use crate::config::TopicPlan;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::ingest::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
 use crate::statefile::control::{ControlState, TopicStart};
 use crate::status::losses::{Loss, LossKind};
-use crate::time::UnixMicros;
+use crate::time::{Millis, UnixMicros};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ending {
+pub(super) enum LossCause {
     Deleted,
     /// Another topic has taken the name.
     Replaced,
@@ -49,6 +50,7 @@ struct UncopiedLog {
     end: u64,
     /// The end offset that status has shown since.
     shown_end: u64,
+    judge: Judge,
 }
 
 /// The uncopied logs under one upstream name.
@@ -68,7 +70,7 @@ pub(super) struct Account {
 #[derive(Debug)]
 pub(super) struct EndedBacklog {
     pub topic_created_at: u64,
-    pub ending: Ending,
+    pub cause: LossCause,
     /// The number of messages, by partition.
     pub counts: BTreeMap<u32, u64>,
     /// The end offsets of those logs that the topic had when it was first seen under this name.
@@ -82,7 +84,7 @@ impl Account {
         let topic_created_at = fixed.found.map_or(0, |(created_at, _)| created_at);
         let log = |(id, &end): (&u32, &u64)| {
             let start = fixed.offsets.get(id).copied();
-            (*id, UncopiedLog { partition_created_at: 0, start, end, shown_end: 0 })
+            (*id, UncopiedLog::new(0, start, end))
         };
         let ends = control.known_ends(&name.upstream, topic_created_at);
         Account {
@@ -106,22 +108,37 @@ impl Account {
         self.topic_created_at
     }
 
-    /// The partitions whose logs a lookup no longer shows, by the way in which they have ended.
-    pub fn endings(&self, info: Option<&TopicInfo>) -> BTreeMap<Ending, BTreeSet<u32>> {
-        let mut endings: BTreeMap<Ending, BTreeSet<u32>> = BTreeMap::new();
-        for (&id, log) in &self.logs {
-            let removed = Ending::Removed(id, log.partition_created_at);
-            let ending = match (info, info.and_then(|info| info.partition(id))) {
-                (None, _) => Ending::Deleted,
-                (Some(info), _) if info.created_at != self.topic_created_at => Ending::Replaced,
-                (Some(info), _) if info.partitions_count <= id => removed,
-                (_, Some(row)) if ![0, row.created_at].contains(&log.partition_created_at) => {
-                    removed
-                }
-                (_, Some(row)) if row.end() < log.end => Ending::Purged,
-                _ => continue,
+    /// Whether every ending that a lookup shows can be believed. No policy follows from these
+    /// endings, so it suffices that they are likely. A server that is starting may lack a whole
+    /// topic, though.
+    pub fn believes(&mut self, info: Option<&TopicInfo>, by: &Observer<'_>, now: Millis) -> bool {
+        let mut is_believed = true;
+        for (&id, log) in &mut self.logs {
+            let known = log.known(self.topic_created_at, id);
+            let verdict = log.judge.observe(&known, &Observation::Lookup(info), by, now);
+            is_believed &= match verdict {
+                Verdict::Doubted(doubt) => doubt.is_likely && doubt.ending != Ending::Deleted,
+                Verdict::Continue | Verdict::Ended(_) => true,
             };
-            endings.entry(ending).or_default().insert(id);
+        }
+        is_believed
+    }
+
+    /// The partitions whose logs a lookup no longer shows, by the way in which they have ended.
+    fn endings(&self, info: Option<&TopicInfo>) -> BTreeMap<LossCause, BTreeSet<u32>> {
+        let mut endings: BTreeMap<LossCause, BTreeSet<u32>> = BTreeMap::new();
+        for (&id, log) in &self.logs {
+            let cause =
+                match log.known(self.topic_created_at, id).compare(&Observation::Lookup(info)) {
+                    None => continue,
+                    Some(Ending::Deleted) => LossCause::Deleted,
+                    Some(Ending::Replaced | Ending::OlderTopic(_)) => LossCause::Replaced,
+                    Some(Ending::EndFell | Ending::Rewritten(_)) => LossCause::Purged,
+                    Some(Ending::PartitionRemoved | Ending::PartitionReplaced) => {
+                        LossCause::Removed(id, log.partition_created_at)
+                    }
+                };
+            endings.entry(cause).or_default().insert(id);
         }
         endings
     }
@@ -129,20 +146,20 @@ impl Account {
     /// Takes out the logs that a lookup no longer shows, and returns their backlogs.
     pub fn close(&mut self, info: Option<&TopicInfo>) -> Vec<EndedBacklog> {
         let mut ended = Vec::new();
-        for (ending, partitions) in self.endings(info) {
+        for (cause, partitions) in self.endings(info) {
             let logs: Vec<_> = self.logs.extract_if(.., |id, _| partitions.contains(id)).collect();
             let counts = logs.iter().map(|(id, log)| (*id, log.backlog())).collect();
             let first_logs = logs.iter().filter(|(id, _)| self.ended_partitions.insert(*id));
             let ends = first_logs.map(|(id, log)| (*id, log.known_end())).collect();
             ended.push(EndedBacklog {
                 topic_created_at: self.topic_created_at,
-                ending,
+                cause,
                 counts,
                 ends,
                 earlier_purges: self.purges,
             });
             self.has_had_ending = true;
-            self.purges += u64::from(ending == Ending::Purged);
+            self.purges += u64::from(cause == LossCause::Purged);
         }
         ended
     }
@@ -164,11 +181,9 @@ impl Account {
                 (Some(known), _) => known.start,
                 (None, BacklogStart::End) => Some(end),
                 (None, BacklogStart::Configured) if !self.has_had_ending => None,
-                (None, _) => Some(end.saturating_sub(row.messages_count)),
+                (None, _) => Some(row.start()),
             };
-            let log =
-                UncopiedLog { partition_created_at: row.created_at, start, end, shown_end: 0 };
-            self.logs.insert(row.id, log);
+            self.logs.insert(row.id, UncopiedLog::new(row.created_at, start, end));
         }
     }
 
@@ -206,6 +221,21 @@ impl Account {
 }
 
 impl UncopiedLog {
+    fn new(partition_created_at: u64, start: Option<u64>, end: u64) -> UncopiedLog {
+        UncopiedLog { partition_created_at, start, end, shown_end: 0, judge: Judge::default() }
+    }
+
+    fn known(&self, topic_created_at: u64, partition: u32) -> KnownLog {
+        let partition_created_at = Some(self.partition_created_at).filter(|time| *time > 0);
+        KnownLog {
+            topic_created_at,
+            partition,
+            partition_created_at,
+            end: self.end,
+            ..KnownLog::default()
+        }
+    }
+
     fn known_end(&self) -> u64 {
         self.end.max(self.shown_end)
     }
@@ -218,15 +248,15 @@ impl UncopiedLog {
 impl EndedBacklog {
     /// Whether the topic may still exist under another name.
     pub fn may_be_renamed(&self) -> bool {
-        matches!(self.ending, Ending::Deleted | Ending::Replaced)
+        matches!(self.cause, LossCause::Deleted | LossCause::Replaced)
     }
 
     /// The [`Loss::shared_id`], which is the same on every member that has seen this ending.
     pub fn shared_id(&self, name: &TopicPlan) -> u64 {
-        let part = match self.ending {
-            Ending::Deleted | Ending::Replaced => "topic".to_owned(),
-            Ending::Purged => format!("purge {}", self.earlier_purges),
-            Ending::Removed(id, created_at) => format!("partition {id} {created_at}"),
+        let part = match self.cause {
+            LossCause::Deleted | LossCause::Replaced => "topic".to_owned(),
+            LossCause::Purged => format!("purge {}", self.earlier_purges),
+            LossCause::Removed(id, created_at) => format!("partition {id} {created_at}"),
         };
         let text =
             format!("{part} {} {} {}", self.topic_created_at, name.upstream, name.downstream);
@@ -237,14 +267,14 @@ impl EndedBacklog {
     /// No poll has confirmed a purge, so that is only suspected.
     pub fn loss(&self, name: &TopicPlan, subject: &TopicPlan, count: u64, now: UnixMicros) -> Loss {
         let TopicPlan { upstream, downstream } = name;
-        let event = match self.ending {
-            Ending::Deleted => "was deleted".to_owned(),
-            Ending::Replaced => "was replaced".to_owned(),
-            Ending::Purged => "was purged or lost its tail".to_owned(),
-            Ending::Removed(id, _) => format!("lost partition {id}"),
+        let event = match self.cause {
+            LossCause::Deleted => "was deleted".to_owned(),
+            LossCause::Replaced => "was replaced".to_owned(),
+            LossCause::Purged => "was purged or lost its tail".to_owned(),
+            LossCause::Removed(id, _) => format!("lost partition {id}"),
         };
-        let (kind, reason) = match self.ending {
-            Ending::Purged => (LossKind::Suspected, "possible_gap"),
+        let (kind, reason) = match self.cause {
+            LossCause::Purged => (LossKind::Suspected, "possible_gap"),
             _ => (LossKind::Skipped, "gap"),
         };
         let topic = match subject == name {

@@ -17,7 +17,7 @@ use crate::batch::SourceKey;
 use crate::config::{MirrorOptions, MirrorPlan, OnHistoryChanged, TopicPlan};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
-use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::leftover::Leftover;
@@ -345,6 +345,15 @@ impl Checks {
                     }
                 }
             }
+            // The feed reports a partition that cannot be polled.
+            (ProvisionStep::DateStart { partition, .. }, answer) => {
+                let time = match answer {
+                    Ok(Answer::Plain(Reply::Polled(polled))) => polled.first_appended_at(),
+                    _ => None,
+                };
+                records.date_start(&topic.name, partition, time);
+                None
+            }
             (_, answer) => Some(failed(topic, answer.err(), silent)),
         }
     }
@@ -419,6 +428,9 @@ fn poll_start(
     records: &ControlRecords,
     next_round: Millis,
 ) -> CheckOutcome {
+    if let Some((partition, offset)) = records.undated_start(topic, now.wall) {
+        return CheckOutcome::Ask(ProvisionStep::DateStart { partition, offset });
+    }
     let Some((row, time)) = records.unresolved(topic) else { return CheckOutcome::Pass };
     if time <= now.wall {
         return CheckOutcome::Ask(ProvisionStep::FindStart(StartQuery::new(row, time)));

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::account::{Account, BacklogStart, EndedBacklog, Ending};
+use super::account::{Account, BacklogStart, EndedBacklog, LossCause};
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::{Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::TopicInfo;
-use crate::ingest::evidence::Evidence;
+use crate::ingest::log_identity::Observer;
 use crate::statefile::FeedState;
 use crate::status::losses::Loss;
 use crate::time::{Millis, Now, UnixMicros};
@@ -60,7 +60,7 @@ impl Endings {
     /// of more messages than the feed has `seen`, because the feed began after that purge.
     pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
-            let is_purged = loss.backlog.ending == Ending::Purged;
+            let is_purged = loss.backlog.cause == LossCause::Purged;
             let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
             if loss.unreported.remove(&partition) && !(is_purged && is_unseen) {
                 loss.backlog.counts.remove(&partition);
@@ -93,24 +93,12 @@ impl Provisioner {
         topic.account.update(info.created_at, rows, from);
     }
 
-    /// Whether the endings that a lookup shows can be believed. A server that is starting may lack
-    /// a topic, and a node of a cluster may lag, so their replies must last for `reset_grace`.
+    /// Whether the endings that a lookup shows can be believed.
     fn is_conclusive(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) -> bool {
         let Some(topic) = self.topics.get_mut(name) else { return false };
-        let evidence = &self.rounds.evidence;
-        let grace = self.plan.reset_grace;
-        let since = topic.ending_shown_since.unwrap_or(now.mono);
-        let has_lasted = now.mono >= since + grace;
-        let is_conclusive = match info {
-            _ if topic.account.endings(info).is_empty() => true,
-            Some(info) if info.created_at > topic.account.topic_created_at() => true,
-            Some(_) => has_lasted || matches!(evidence, Evidence::OneNode),
-            // Discovery decides when its topics count as deleted.
-            None if topic.is_discovered => false,
-            None => has_lasted && evidence.confirms_absence(&name.upstream, 0, since, grace),
-        };
-        topic.ending_shown_since = (!is_conclusive).then_some(since);
-        is_conclusive
+        let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
+        // Discovery decides when its topics count as deleted.
+        (info.is_some() || !topic.is_discovered) && topic.account.believes(info, &by, now.mono)
     }
 
     /// Closes the account of each log that `info` no longer shows.
@@ -125,7 +113,7 @@ impl Provisioner {
         let has_own_feeds = self.deleted.predecessor(name).is_none();
         for mut backlog in topic.account.close(info) {
             // Only a purge can have put a feed into another log without its noticing.
-            if has_own_feeds && backlog.ending != Ending::Purged {
+            if has_own_feeds && backlog.cause != LossCause::Purged {
                 backlog.counts.retain(|partition, _| !topic.positioned.contains(partition));
             }
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
@@ -133,7 +121,7 @@ impl Provisioner {
                 name: name.clone(),
                 found_at: now,
                 unreported: unreported.copied().collect(),
-                awaits_listing: backlog.ending == Ending::Replaced && self.discovery.is_some(),
+                awaits_listing: backlog.cause == LossCause::Replaced && self.discovery.is_some(),
                 backlog,
             });
         }

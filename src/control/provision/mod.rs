@@ -399,8 +399,7 @@ impl Provisioner {
         let discovered = is_discovered.then_some(MirrorEvent::Discovered);
         let events =
             [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
-        let renames: Vec<_> = bearers.renamed().map(MirrorEvent::Renamed).collect();
-        renames.into_iter().chain(events.into_iter().flatten())
+        bearers.events().into_iter().chain(events.into_iter().flatten())
     }
 
     /// Looks for a topic or its new partitions now, because another member has found them.

@@ -18,6 +18,7 @@ use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
 use crate::statefile::departures::{Departures, SeenTopics};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
+use crate::statefile::witness::{AppendTime, Witness};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
@@ -37,6 +38,23 @@ pub(crate) struct ControlRecords {
     is_recovery: bool,
 }
 
+/// The append times before a topic's starts are read for at most this long after they were fixed.
+/// For any other start, upstream's clock is taken to be at most this far ahead of the daemon's.
+const DATING_MICROS: u64 = 2_000_000;
+
+/// The time before which the messages below a start were appended, if none of them was read.
+fn estimated_append_time(start: &TopicStart) -> u64 {
+    start.seen_at.saturating_add(DATING_MICROS)
+}
+
+fn witness_of_start(start: &TopicStart, partition: u32) -> Witness {
+    let micros =
+        start.append_times.get(&partition).copied().unwrap_or(estimated_append_time(start));
+    let last_offset = start.offsets.get(&partition).and_then(|offset| offset.checked_sub(1));
+    let appended = last_offset.map(|offset| AppendTime { offset, micros });
+    Witness { appended, ..Witness::default() }
+}
+
 impl ControlRecords {
     /// `entries` are the source's newest positions. A start that followed from another
     /// `initial_offset` is fixed again, because the operator has changed it.
@@ -52,6 +70,7 @@ impl ControlRecords {
         for start in starts.filter(|it| it.initial_offset != setting && !it.is_imported()) {
             let first_count = start.found.map_or(0, |(_, count)| count);
             start.offsets.retain(|partition, _| *partition >= first_count);
+            start.append_times.clear();
             start.initial_offset.clone_from(&setting);
         }
         let saved = file.destinations();
@@ -159,7 +178,7 @@ impl ControlRecords {
                     partition,
                 ),
                 recopy: self.state.recopy(&name.upstream, partition),
-                fixed_at_micros: start.seen_at,
+                witness: witness_of_start(start, partition),
                 is_from_iggy_connector: start.is_imported(),
                 is_from_timestamp: self.start_time.is_some() && !start.is_imported(),
             })
@@ -277,6 +296,29 @@ impl ControlRecords {
         Some((topic.upstream.as_ref()?.partitions.iter().find(|row| is_open(row.id))?, time))
     }
 
+    /// The partition and the offset of the next message that is to date a start. Only a start that
+    /// skips messages needs that, because it would skip those of a new log too.
+    pub(super) fn undated_start(
+        &self,
+        topic: &ProvisionedTopic,
+        now: UnixMicros,
+    ) -> Option<(u32, u64)> {
+        let skips = self.initial == InitialOffset::Latest || self.start_time.is_some();
+        let start = self.start_of(&topic.name).filter(|it| skips && !it.is_imported())?;
+        let is_undated = |id| !start.append_times.contains_key(id) && !topic.added.contains(id);
+        let (id, offset) =
+            start.offsets.iter().find(|(id, offset)| **offset > 0 && is_undated(id))?;
+        (now.0 < estimated_append_time(start)).then_some((*id, offset - 1))
+    }
+
+    /// Records the append time of that message, or `None` if it could not be read.
+    pub(super) fn date_start(&mut self, name: &TopicPlan, partition: u32, time: Option<u64>) {
+        if let Some(start) = self.state.starts.get_mut(&pair(name)) {
+            start.append_times.insert(partition, time.unwrap_or(estimated_append_time(start)));
+            self.is_unsaved = true;
+        }
+    }
+
     /// Records the first offset to copy of these partitions of the topic's latest lookup.
     pub(super) fn fix_starts(
         &mut self,
@@ -337,7 +379,7 @@ impl ControlRecords {
         self.state.starts.entry(pair(name)).or_insert_with(|| {
             self.is_unsaved = true;
             let initial_offset = setting(self.initial, self.start_time);
-            TopicStart { seen_at: now.0, found: None, initial_offset, offsets: Default::default() }
+            TopicStart { seen_at: now.0, found: None, initial_offset, ..TopicStart::default() }
         })
     }
 

@@ -19,6 +19,8 @@ const MAX_BEARERS: usize = 8;
 struct Bearer {
     created_at: u64,
     is_renamed: bool,
+    /// Whether it was listed under another name before this one.
+    is_renamed_here: bool,
     /// How far each partition has been copied under this name.
     positions: BTreeMap<u32, u64>,
     /// The end offsets that the feeds of this name have seen last.
@@ -44,6 +46,7 @@ impl NameBearers {
     pub fn set_renamed(&mut self, created_at: u64, is_renamed: bool) {
         if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
             bearer.is_renamed = is_renamed;
+            bearer.is_renamed_here &= !is_renamed;
         }
     }
 
@@ -71,8 +74,22 @@ impl NameBearers {
         self.renamed().any(|it| it == created_at)
     }
 
+    /// Records that a topic has come from another name, and returns whether that is news.
+    fn set_renamed_here(&mut self, created_at: u64) -> bool {
+        self.insert(created_at);
+        let bearer = self.0.iter_mut().find(|it| it.created_at == created_at);
+        bearer.is_some_and(|it| !std::mem::replace(&mut it.is_renamed_here, true))
+    }
+
+    /// What a feed that starts now must know of the renames.
+    pub fn events(&self) -> Vec<MirrorEvent> {
+        let arrived = self.0.iter().rev().filter(|it| it.is_renamed_here);
+        let arrived = arrived.map(|it| MirrorEvent::RenamedHere(it.created_at));
+        self.renamed().map(MirrorEvent::Renamed).chain(arrived).collect()
+    }
+
     /// The creation times of those that are copied under another name now.
-    pub fn renamed(&self) -> impl Iterator<Item = u64> {
+    fn renamed(&self) -> impl Iterator<Item = u64> {
         self.0.iter().filter(|it| it.is_renamed).map(|it| it.created_at)
     }
 }
@@ -90,6 +107,11 @@ impl Provisioner {
         let renames: Vec<_> = topic.bearers.0.iter().filter_map(rename).collect();
         let had_feeds = !topic.added.is_empty();
         for (created_at, new_name) in renames {
+            if let Some(topic) = self.topics.get_mut(&new_name)
+                && topic.bearers.set_renamed_here(created_at)
+            {
+                self.rounds.tell_feeds(topic, &MirrorEvent::RenamedHere(created_at));
+            }
             if self.take_over(&new_name, created_at, had_feeds)
                 && let Some(topic) = self.topics.get_mut(name)
             {

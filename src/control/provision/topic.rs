@@ -14,7 +14,7 @@ use crate::commit::policy::Backoff;
 use crate::config::TopicPlan;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{Request, TopicInfo};
+use crate::iggy_wire::{PollFrom, Request, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::control::TopicStart;
 use crate::status::reason::{self, Reason};
@@ -54,8 +54,6 @@ pub(super) struct ProvisionedTopic {
     /// Whether the source has copied the upstream topic under another name.
     pub was_copied_before_rename: bool,
     pub account: Account,
-    /// Since when lookups show that a log of the account has ended, while that is in doubt.
-    pub ending_shown_since: Option<Millis>,
     /// The partitions in which a feed has a position, on whichever member.
     pub positioned: BTreeSet<u32>,
     /// Whether the next round must not reuse the watcher's lookup, which cannot show a purge.
@@ -122,6 +120,7 @@ pub(super) enum ProvisionStep {
     Grow { add: u32 },
     LoopGuard(LoopGuardStep),
     FindStart(StartQuery),
+    DateStart { partition: u32, offset: u64 },
     UpdateOption,
     Ended,
 }
@@ -133,7 +132,7 @@ impl ProvisionStep {
             | ProvisionStep::CreateUpstreamStream
             | ProvisionStep::CreateUpstreamTopic => Side::Upstream,
             ProvisionStep::LoopGuard(step) => step.side(),
-            ProvisionStep::FindStart(_) => Side::Upstream,
+            ProvisionStep::FindStart(_) | ProvisionStep::DateStart { .. } => Side::Upstream,
             _ => Side::Downstream,
         }
     }
@@ -150,7 +149,10 @@ impl ProvisionStep {
     pub fn is_check(self) -> bool {
         matches!(
             self,
-            ProvisionStep::LoopGuard(_) | ProvisionStep::FindStart(_) | ProvisionStep::UpdateOption
+            ProvisionStep::LoopGuard(_)
+                | ProvisionStep::FindStart(_)
+                | ProvisionStep::DateStart { .. }
+                | ProvisionStep::UpdateOption
         )
     }
 
@@ -196,7 +198,6 @@ impl ProvisionedTopic {
             bearers: NameBearers::default(),
             was_copied_before_rename: false,
             account: Account::default(),
-            ending_shown_since: None,
             positioned: BTreeSet::new(),
             needs_own_lookup: false,
             supplied: BTreeMap::new(),
@@ -245,6 +246,9 @@ impl ProvisionedTopic {
                 let time = query.time();
                 return Call::FirstSince { stream, topic, partition, time };
             }
+            ProvisionStep::DateStart { partition, offset } => {
+                Request::Poll { stream, topic, partition, from: PollFrom::Offset(offset), count: 1 }
+            }
             ProvisionStep::UpdateOption => {
                 return Call::UpdateTopic { stream, topic, options: self.checks.options.update() };
             }
@@ -291,7 +295,8 @@ impl ProvisionedTopic {
                 format!("adding {add} partitions to destination topic {downstream}")
             }
             ProvisionStep::LoopGuard(step) => self.checks.loop_guard.describe(step, &self.name),
-            ProvisionStep::FindStart(StartQuery { partition, .. }) => {
+            ProvisionStep::FindStart(StartQuery { partition, .. })
+            | ProvisionStep::DateStart { partition, .. } => {
                 format!("finding initial_offset in {upstream} partition {partition}")
             }
             ProvisionStep::UpdateOption => format!("updating destination topic {downstream}"),

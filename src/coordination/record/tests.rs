@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::batch::TopicName;
-use crate::statefile::balanced_acks::{AckedSpan, Backlog, BacklogHead, BalancedAcks};
+use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, SavedLog};
 use crate::statefile::control::{Divergence, Stop, StopCause};
+use crate::statefile::witness::Witness;
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.record");
 const GOLDEN_WITH_ACKS: &[u8] = include_bytes!("../../../tests/golden/state/v1.record_acks");
@@ -34,6 +35,7 @@ fn unit(partition: u32) -> Unit {
 /// Partitions 0 and 1 have starts, and 1 and 7 have stops.
 fn control() -> ControlState {
     let start = |found, offsets: &[(u32, u64)]| TopicStart {
+        append_times: offsets.iter().map(|(partition, _)| (*partition, 5)).collect(),
         seen_at: 5,
         found,
         initial_offset: "latest".into(),
@@ -172,15 +174,15 @@ fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
 }
 
 #[test]
-fn a_backlog_follows_the_record_of_its_partition() {
+fn a_backlog_and_a_witness_follow_the_record_of_its_partition() {
     let state = shard_file(0, entries()).state;
     let acks = BalancedAcks::default();
-    let backlog =
-        Some(Backlog { end: 5000, head: Some(BacklogHead { offset: 1, fingerprint: 2 }) });
-    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, backlog)));
+    let witness = Witness { start: 7, ..Witness::default() };
+    let log = SavedLog { backlog_end: Some(5000), witness };
+    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, log)));
     let files = files_of(&[StateFile::new(state, saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
-    assert!(entries().iter().all(|entry| joined.backlog_of(entry) == backlog));
+    assert!(entries().iter().all(|entry| joined.log_of(entry) == log));
 }
 
 #[test]
@@ -190,7 +192,8 @@ fn the_acks_of_a_balanced_mirror_follow_the_record_of_their_partition() {
         AckedSpan { first_upstream_offset: 1, last_offset: 2, len: 3, fingerprint: 4, acked_at: 5 };
     acks.record(6, span);
     let state = shard_file(0, entries()).state;
-    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, None)));
+    let saved =
+        SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, SavedLog::default())));
     let files = files_of(&[StateFile::new(state, saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
     assert!(entries().iter().all(|entry| joined.of(entry) == acks));

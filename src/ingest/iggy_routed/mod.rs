@@ -8,17 +8,20 @@
 //! The requests run side by side within a [`window`], and the worker only performs them ([`io`]).
 //! Their answers are used one after the other, each when the page before it has been appended.
 //! [`watch`] finds the partitions that have grown, [`upstream`] chooses the other requests and
-//! applies the policies, [`partition`] interprets polls, and this file turns pages into batches and
-//! keeps their [`position`].
+//! applies the [`policy`], [`partition`] interprets polls, and this file turns pages into batches
+//! and keeps their [`position`].
 
 mod advice;
 mod follow;
 pub(crate) mod io;
+mod nodes;
 mod partition;
+mod policy;
 mod position;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod topic;
 mod upstream;
 mod watch;
 mod window;
@@ -33,7 +36,7 @@ use self::advice::describe_hole;
 use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
 pub(crate) use self::position::rewound;
-use self::position::{FORMAT, MirrorPosition, PartitionCursor};
+use self::position::{MirrorPosition, ReplyFacts};
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use self::watch::UpstreamWatch;
 use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
@@ -98,7 +101,7 @@ pub(crate) struct RoutedMirror {
 
 /// The lowest offset at which a checkpoint continues any partition.
 pub(super) fn lowest_offset(saved: &Checkpoint) -> Option<u64> {
-    let position: MirrorPosition = FORMAT.decode(saved).ok()?;
+    let position = MirrorPosition::decode(saved).ok()?;
     let cursors = position.topics.iter().flat_map(|topic| topic.partitions.values());
     cursors.map(|cursor| cursor.next).min()
 }
@@ -108,7 +111,7 @@ impl RoutedMirror {
         plan: Arc<RoutedMirrorPlan>,
         saved: Option<&Checkpoint>,
     ) -> Result<RoutedMirror, CheckpointError> {
-        let saved = saved.map(|saved| FORMAT.decode(saved)).transpose()?;
+        let saved = saved.map(MirrorPosition::decode).transpose()?;
         let mut position: MirrorPosition = saved.unwrap_or_default();
         Ok(RoutedMirror {
             upstream: UpstreamSession::new(plan.clone(), &mut position),
@@ -294,7 +297,8 @@ impl Source for RoutedMirror {
         let place = self.upstream.place(page.topic);
         let key = partition.to_string();
         while let Some(record) = page.records.pop_front_if(|_| !cx.batch.should_yield()) {
-            let next = self.position.cursor(place, partition).next;
+            let cursor = self.position.cursor(place, partition);
+            let next = cursor.next;
             if record.first_offset() > next {
                 let hole = describe_hole(next, record.first_offset());
                 cx.warn(format!("{topic} partition {partition}: {hole}"));
@@ -310,7 +314,8 @@ impl Source for RoutedMirror {
                     break;
                 }
             }
-            let Some(cursor) = last.as_ref().map(PartitionCursor::after) else { continue };
+            let reply = ReplyFacts { appended_at: record.appended_at().0, end: page.end };
+            let Some(cursor) = last.map(|last| cursor.advanced(&last, reply)) else { continue };
             self.position.topics[place].partitions.insert(partition, cursor);
             self.has_moved = true;
             if let Some(rest) = record.from_offset(cursor.next) {
@@ -423,7 +428,7 @@ impl Source for RoutedMirror {
     }
 
     fn handle_evidence(&mut self, evidence: Evidence, nodes: Vec<Arc<str>>) {
-        self.upstream.evidence = evidence;
+        self.upstream.handle_evidence(evidence, nodes.first());
         self.unsent_dial_order = Some(nodes);
     }
 

@@ -6,9 +6,9 @@
 //! holds for the first message after a gap, and there another message in its place shows a purge.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
-//! retention from a hole, and both from the loss of messages that were read.
+//! retention from a hole. A reply that suggests another log goes to the partition's [`Judge`].
 
-use super::position::{Basis, PartitionCursor};
+use super::position::{Basis, PartitionCursor, ReplyFacts, first_message};
 use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
@@ -16,6 +16,9 @@ use crate::ingest::anchor::{Anchor, AnchorReply, Tie};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
 use crate::ingest::iggy::COUNT_MOST;
+use crate::ingest::log_identity::{
+    Ending, Judge, KnownLog, Observation, Observer, ShownLog, Verdict,
+};
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
 
@@ -56,6 +59,17 @@ pub(super) struct PollReply<'a> {
 }
 
 impl PollReply<'_> {
+    /// The end of a log that was read up to `next`.
+    fn end(&self, next: u64) -> u64 {
+        let end = self.records.last().map(|last| end_of_reply(self.polled, last));
+        end.unwrap_or_else(|| end_of_log_read(self.polled, next))
+    }
+
+    /// What the reply to a poll from the offset `from` shows.
+    fn shown(&self, from: u64, cursor: PartitionCursor) -> ShownLog {
+        ShownLog::new(from, first_message(&self.records), self.end(cursor.next))
+    }
+
     /// What the next tie needs to know of this reply, unless it has no message.
     fn describe(&self) -> Option<AnchorReply> {
         let (record, earlier) = self.records.split_last()?;
@@ -87,8 +101,8 @@ pub(super) enum PollOutcome {
     NeedsLookup,
     /// The same cursor, with the message before it.
     Anchored(PartitionCursor),
-    /// The log ends before the cursor, which a starting or lagging server may show too.
-    Short,
+    /// The reply may be that of another log, or is the probe that the judge has asked for.
+    Doubtful(ShownLog),
     /// The first message of a copy from the earliest one has this offset, or will have.
     Begins(u64),
     /// The server has no messages from the cursor to this offset since a crash.
@@ -97,8 +111,6 @@ pub(super) enum PollOutcome {
     Expired(u64),
     /// The log reports this end, and has no message from the cursor to it.
     Vanished(u64),
-    /// Messages that were read are gone or different.
-    Lost(String),
     /// The reply does not fit the request.
     Wrong(String),
 }
@@ -110,10 +122,13 @@ pub(super) struct PartitionReader {
     pub read_to: Option<PartitionCursor>,
     /// The end of the log, and the time up to which it counts every message.
     pub end: Option<(u64, Millis)>,
-    /// Since when the log has been too short.
+    /// Since when the partition has waited for its log.
     pub short_since: Option<Millis>,
     /// Since when the replies seem to come from a deleted topic.
     pub deleted_topic_seen_since: Option<Millis>,
+    judge: Judge,
+    /// If the next poll reads the log's first message for the judge: the end that was too low.
+    probed_end: Option<u64>,
     anchor: Anchor,
     /// The first message of a reply without a tie, and whether a lookup has followed that reply.
     untied_message: Option<(PartitionCursor, bool)>,
@@ -160,8 +175,10 @@ impl PartitionReader {
     /// The start and the count of a poll for `count` new messages.
     fn poll(&self, cursor: PartitionCursor, count: u32) -> (PollFrom, u32) {
         match self.overlaps(cursor) {
-            _ if self.jump.is_some() => (PollFrom::First, 1),
+            _ if self.jump.is_some() || self.is_probing() => (PollFrom::First, 1),
             _ if self.needs_anchor(cursor) => (PollFrom::Offset(cursor.next - 1), 1),
+            // The same log has no message below its start, and a new one would have.
+            false if cursor.basis == Basis::LogStart => (PollFrom::Offset(cursor.next - 1), count),
             false => (PollFrom::Offset(cursor.next), count),
             true if cursor.has_large_message() && !self.has_room_for_overlap() => {
                 (PollFrom::Offset(cursor.next - 1), 1)
@@ -186,6 +203,67 @@ impl PartitionReader {
         self.untied_message.iter_mut().for_each(|(_, is_looked_up)| *is_looked_up = true);
     }
 
+    /// The log of partition `id` of the topic that was created at that time, up to `cursor`.
+    pub fn known_log(&self, cursor: PartitionCursor, topic_created_at: u64, id: u32) -> KnownLog {
+        let mut witness = cursor.witness();
+        let untied = self.untied_message.map(|(after, _)| after).unwrap_or_default();
+        witness.message = witness.message.or(untied.witness().message);
+        // No reply can be too short for offset 0, so there the message that was seen counts.
+        let end = if cursor.next == 0 { untied.next } else { cursor.next };
+        KnownLog { topic_created_at, partition: id, partition_created_at: None, end, witness }
+    }
+
+    /// The number of messages from `cursor` on that the log is known to have had.
+    pub fn backlog(&self, cursor: PartitionCursor) -> u64 {
+        let untied_end = self.untied_message.map_or(0, |(after, _)| after.reply.end);
+        cursor.backlog().max(untied_end.saturating_sub(cursor.next))
+    }
+
+    /// Returns the verdict on an observation. A short log is probed with every other poll.
+    pub fn judge(
+        &mut self,
+        known: &KnownLog,
+        seen: &Observation<'_>,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> Verdict {
+        let verdict = self.judge.observe(known, seen, by, now);
+        if let Observation::Poll(shown) = seen {
+            self.probed_end = match verdict {
+                Verdict::Doubted(doubt) if doubt.ending == Ending::EndFell => {
+                    self.probed_end.xor(Some(shown.end))
+                }
+                Verdict::Doubted(_) => self.probed_end,
+                Verdict::Continue | Verdict::Ended(_) => None,
+            };
+            if verdict == Verdict::Continue && shown.first.is_some() {
+                // The cursor may have lost its witness, so it looks for an anchor again.
+                self.has_tried_anchor = false;
+                self.untied_message = None;
+            }
+        }
+        verdict
+    }
+
+    pub fn is_probing(&self) -> bool {
+        self.probed_end.is_some()
+    }
+
+    /// Ends any doubt, because a reply has continued the log or another node is read.
+    pub fn clear_doubt(&mut self) {
+        self.judge.clear();
+    }
+
+    /// Whether a reply has shown messages that the log of the cursor cannot have.
+    pub fn is_contradicted(&self) -> bool {
+        matches!(self.judge.finding(), Some((Ending::Rewritten(_), _)))
+    }
+
+    /// Makes the next poll look again for the messages that this node lacks.
+    pub fn doubt_start(&mut self) {
+        self.vanished_end = None;
+    }
+
     /// The next poll asks for one new message. Returns false if the last one did.
     fn narrow(&mut self, cursor: PartitionCursor) -> bool {
         if self.needs_anchor(cursor) {
@@ -198,7 +276,9 @@ impl PartitionReader {
 
     /// Adapts to a reply with a damaged record. Returns false if that record is at the cursor.
     pub fn handle_damaged(&mut self, cursor: PartitionCursor) -> bool {
-        if self.poll_start_time(cursor).is_none() {
+        if self.probed_end.take().is_some() {
+            return true;
+        } else if self.poll_start_time(cursor).is_none() {
             return self.narrow(cursor);
         }
         // A poll by time may have skipped the intact rest of a record.
@@ -234,6 +314,9 @@ impl PartitionReader {
         let is_new_connection = std::mem::replace(&mut self.connection, reply.connection)
             != reply.connection
             || reply.connection.is_none();
+        if let Some(end) = self.probed_end {
+            return PollOutcome::Doubtful(ShownLog { end, ..reply.shown(0, cursor) });
+        }
         let tie = self.tie(cursor);
         let end = end_of_log_read(reply.polled, cursor.next);
         let end = if self.vanished_end == Some(end) { cursor.next } else { end };
@@ -244,7 +327,7 @@ impl PartitionReader {
         } else if tie.is_missed(cursor.next, first, end) {
             self.handle_miss();
             return PollOutcome::Again;
-        } else if let Some(outcome) = self.check_untied_message(cursor, tie, &reply.records) {
+        } else if let Some(outcome) = self.check_untied_message(cursor, tie, &reply) {
             return outcome;
         }
         let shown = reply.describe();
@@ -267,63 +350,70 @@ impl PartitionReader {
         &mut self,
         cursor: PartitionCursor,
         tie: Tie,
-        records: &[Record],
+        reply: &PollReply<'_>,
     ) -> Option<PollOutcome> {
-        let first = records.iter().flat_map(Record::messages).next()?;
+        let first = reply.records.iter().flat_map(Record::messages).next()?;
+        let facts = ReplyFacts { appended_at: 0, end: reply.end(cursor.next) };
+        let seen = || PartitionCursor::default().advanced(&first, facts);
         if first.offset > cursor.next {
             // The cursor will probably move to this message, and there is none before it to poll.
-            self.untied_message = Some((PartitionCursor::after(&first), false));
+            self.untied_message = Some((seen(), false));
             self.has_tried_anchor = true;
         }
-        if first.offset > cursor.next || tie != Tie::Later || self.jump.is_some() {
+        let is_below_start = cursor.basis == Basis::LogStart && first.offset < cursor.next;
+        if first.offset > cursor.next || is_below_start || tie != Tie::Later || self.jump.is_some()
+        {
             return None;
         }
-        let seen = PartitionCursor::after(&first);
-        match self.untied_message.replace((seen, false)) {
-            Some((earlier, true)) if earlier == seen => None,
-            Some((earlier, _))
-                if earlier.next == seen.next && earlier != seen && cursor.next > 0 =>
-            {
-                Some(other_message_at(first.offset))
-            }
-            _ => {
-                // A purged log does not return, so an anchor that is still there proves this reply.
-                self.require_overlap();
-                Some(PollOutcome::NeedsLookup)
-            }
+        let seen = seen();
+        let earlier = self.untied_message.filter(|(earlier, _)| earlier.next == seen.next);
+        if earlier.is_some_and(|(earlier, _)| !earlier.is_same(seen)) && !cursor.has_message() {
+            return Some(PollOutcome::Doubtful(reply.shown(first.offset, cursor)));
         }
+        self.untied_message = Some((seen, false));
+        if earlier.is_some_and(|(earlier, is_looked_up)| is_looked_up && earlier.is_same(seen)) {
+            return None;
+        }
+        // A purged log does not return, so an anchor that is still there proves this reply.
+        self.require_overlap();
+        Some(PollOutcome::NeedsLookup)
     }
 
     fn interpret(
         &mut self,
         cursor: PartitionCursor,
-        PollReply { polled, records, asked_at, .. }: PollReply<'_>,
+        reply: PollReply<'_>,
         has_retention: bool,
     ) -> PollOutcome {
-        let first = records.first().map(Record::first_offset);
-        let end = records.last().map(|last| end_of_reply(polled, last));
-        let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
+        let first = reply.records.first().map(Record::first_offset);
+        let end = reply.end(cursor.next);
         let overlaps = self.overlaps(cursor);
         if let Some(jump) = self.jump.take() {
-            return self.explain(cursor, jump, (first, end), has_retention);
+            return self.explain(cursor, jump, reply.shown(0, cursor), has_retention);
         }
         if self.needs_anchor(cursor) {
             self.has_tried_anchor = true;
-            let seen = records.iter().flat_map(Record::messages).next();
-            let anchored =
-                seen.as_ref().map(PartitionCursor::after).filter(|it| it.next == cursor.next);
+            let anchored = reply.records.first().and_then(|record| {
+                let facts = ReplyFacts { appended_at: record.appended_at().0, end };
+                Some(cursor.advanced(&record.messages().next()?, facts))
+            });
+            let anchored = anchored.filter(|it| it.next == cursor.next);
             return anchored.map_or(PollOutcome::Again, PollOutcome::Anchored);
         }
         self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
         let end = if self.vanished_end.is_some() { cursor.next } else { end };
-        self.end = Some((end, asked_at));
-        let asked = cursor.next - u64::from(overlaps);
+        self.end = Some((end, reply.asked_at));
+        let asked = cursor.next - u64::from(overlaps || cursor.basis == Basis::LogStart);
+        let is_short = match cursor.next {
+            0 => end == 0 && self.untied_message.is_some() && self.vanished_end.is_none(),
+            next => end < next && cursor.basis != Basis::Configured,
+        };
         match first {
             Some(first) if first < asked => {
                 PollOutcome::Wrong(format!("asked for offset {asked}, got {first}"))
             }
-            Some(first) if first <= cursor.next => self.accept(cursor, records, end),
-            None if end < cursor.next && cursor.basis != Basis::Configured => PollOutcome::Short,
+            Some(first) if first <= cursor.next => accept(cursor, reply, end),
+            None if is_short => PollOutcome::Doubtful(ShownLog::new(asked, None, end)),
             None if end == 0 && cursor.basis == Basis::Earliest && self.vanished_end.is_none() => {
                 PollOutcome::Begins(0)
             }
@@ -407,65 +497,61 @@ impl PartitionReader {
         self.count.is_some() && self.large == 0
     }
 
-    /// Takes records that begin at the cursor, or with the message before it.
-    fn accept(&self, cursor: PartitionCursor, records: Vec<Record>, end: u64) -> PollOutcome {
-        let first = records.iter().flat_map(Record::messages).next();
-        if let Some(seen) = first.filter(|it| it.offset < cursor.next)
-            && PartitionCursor::after(&seen) != cursor
-        {
-            return other_message_at(seen.offset);
-        }
-        let new: Vec<Record> =
-            records.into_iter().filter_map(|record| record.from_offset(cursor.next)).collect();
-        if new.windows(2).any(|pair| pair[1].first_offset() < pair[0].next_offset()) {
-            return PollOutcome::Wrong("the offsets of a reply do not ascend".to_owned());
-        }
-        if !new.is_empty() {
-            return PollOutcome::Records(new);
-        }
-        if end <= cursor.next { PollOutcome::CaughtUp } else { PollOutcome::OverlapAlone }
-    }
-
     /// Explains a jump by the `earliest` offset of the log.
     fn explain(
         &mut self,
         cursor: PartitionCursor,
         OffsetJump { found, lacks_last }: OffsetJump,
-        (earliest, end): (Option<u64>, u64),
+        shown: ShownLog,
         has_retention: bool,
     ) -> PollOutcome {
         let next = cursor.next;
-        match (earliest, found) {
+        let last_read = next.saturating_sub(1);
+        let not_expired =
+            |shown| PollOutcome::Doubtful(ShownLog { may_have_expired: false, ..shown });
+        // The log does not return the last message read, whatever end it reports.
+        let short = PollOutcome::Doubtful(ShownLog::new(last_read, None, last_read));
+        match (shown.first.map(|first| first.offset), found) {
             (Some(earliest), _) if earliest > next => match cursor.basis {
                 Basis::Earliest => PollOutcome::Begins(earliest),
                 _ if next == 0 && is_first_after_crash(earliest) => PollOutcome::Hole(earliest),
                 _ if !is_first_after_crash(earliest) || has_retention => {
                     PollOutcome::Expired(earliest)
                 }
-                Basis::Message { .. } => PollOutcome::Lost(format!(
-                    "the log begins at offset {earliest} as after a crash, and retention cannot \
-                     have removed the messages that were read"
-                )),
+                Basis::Message { .. } => not_expired(shown),
                 _ => PollOutcome::Hole(earliest),
             },
-            (Some(earliest), _) if earliest == next => PollOutcome::Short,
-            (Some(_), Some(found)) if lacks_last => PollOutcome::Lost(format!(
-                "the log skips to offset {found}, and the message that was read at offset {} is \
-                 gone",
-                next - 1
-            )),
-            (Some(_), Some(found)) => PollOutcome::Hole(found),
-            (Some(_), None) if lacks_last => PollOutcome::Short,
-            // The cursor stays: a server that is starting may yet return these messages.
-            (_, None) if end > next => {
-                self.vanished_end = Some(end);
-                PollOutcome::Vanished(end)
+            (Some(earliest), _) if earliest == next => short,
+            (Some(_), Some(found)) if lacks_last => {
+                not_expired(ShownLog::new(last_read, None, found))
             }
-            _ => PollOutcome::Short,
+            (Some(_), Some(found)) => PollOutcome::Hole(found),
+            (Some(_), None) if lacks_last => short,
+            // The cursor stays: a server that is starting may yet return these messages.
+            (_, None) if shown.end > next => {
+                self.vanished_end = Some(shown.end);
+                PollOutcome::Vanished(shown.end)
+            }
+            _ => short,
         }
     }
 }
 
-fn other_message_at(offset: u64) -> PollOutcome {
-    PollOutcome::Lost(format!("offset {offset} holds another message than was read"))
+/// Takes a reply that begins at the cursor, or with the message before it.
+fn accept(cursor: PartitionCursor, reply: PollReply<'_>, end: u64) -> PollOutcome {
+    let first = reply.records.iter().flat_map(Record::messages).next();
+    if let Some(seen) = first.filter(|it| it.offset < cursor.next)
+        && !PartitionCursor::after(&seen).is_same(cursor)
+    {
+        return PollOutcome::Doubtful(reply.shown(seen.offset, cursor));
+    }
+    let new: Vec<Record> =
+        reply.records.into_iter().filter_map(|record| record.from_offset(cursor.next)).collect();
+    if new.windows(2).any(|pair| pair[1].first_offset() < pair[0].next_offset()) {
+        return PollOutcome::Wrong("the offsets of a reply do not ascend".to_owned());
+    }
+    if !new.is_empty() {
+        return PollOutcome::Records(new);
+    }
+    if end <= cursor.next { PollOutcome::CaughtUp } else { PollOutcome::OverlapAlone }
 }

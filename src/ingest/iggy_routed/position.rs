@@ -7,22 +7,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::TopicName;
 use crate::config::{InitialOffset, ROUTED_MIRROR, RoutedMirrorPlan};
-use crate::iggy_wire::{MessageView, TopicInfo};
+use crate::iggy_wire::{MessageView, Record, TopicInfo};
 use crate::ingest::history::fingerprint;
+use crate::ingest::log_identity::{KnownLog, Observer, ShownMessage};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
+use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 
-pub(super) const FORMAT: CheckpointFormat = CheckpointFormat { kind: ROUTED_MIRROR, version: 1 };
+const FORMAT: CheckpointFormat = CheckpointFormat { kind: ROUTED_MIRROR, version: 1 };
 /// A message above this size is large. It may not fit one reply together with the next message.
 const MAX_OVERLAP_BYTES: usize = 16 << 10;
 /// The partitions that the position names as text.
 const MAX_SHOWN: usize = 16;
 
 /// The position in one partition. The default is that of a new partition.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(super) struct PartitionCursor {
     pub next: u64,
     pub basis: Basis,
+    /// It is saved behind the position, where a checkpoint of an earlier release has nothing.
+    #[serde(skip)]
+    pub reply: ReplyFacts,
+}
+
+/// What the reply with a cursor's message has shown of the log. Both are 0 if they are not known.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+pub(super) struct ReplyFacts {
+    /// The latest append time up to that message, in microseconds.
+    pub appended_at: u64,
+    pub end: u64,
 }
 
 /// What is known about the log before a cursor.
@@ -40,21 +53,62 @@ pub(super) enum Basis {
     /// The copy begins at the first message that is appended at or after this time, in
     /// microseconds since the Unix epoch. Its offset is not known yet.
     Since(u64),
+    /// The log has reached the offset, and had no message below it.
+    LogStart,
 }
 
 impl PartitionCursor {
+    pub fn new(next: u64, basis: Basis) -> PartitionCursor {
+        PartitionCursor { next, basis, reply: ReplyFacts::default() }
+    }
+
     pub fn reached(next: u64) -> PartitionCursor {
-        PartitionCursor { next, basis: Basis::Reached }
+        PartitionCursor::new(next, Basis::Reached)
+    }
+
+    pub fn at_log_start(next: u64) -> PartitionCursor {
+        PartitionCursor::new(next, if next > 0 { Basis::LogStart } else { Basis::Reached })
     }
 
     pub fn after(message: &MessageView<'_>) -> PartitionCursor {
-        let id = (message.id >> 64) as u64 ^ message.id as u64;
-        let hash = fingerprint(message).hash ^ id ^ message.origin_timestamp.rotate_left(32);
         let is_large = message.payload.len() + message.user_headers.len() > MAX_OVERLAP_BYTES;
+        let basis = Basis::Message { hash: message_hash(message), is_large };
+        PartitionCursor::new(message.offset.saturating_add(1), basis)
+    }
+
+    /// The cursor after a later `message` of the same log, whose reply has shown these facts.
+    pub fn advanced(self, message: &MessageView<'_>, reply: ReplyFacts) -> PartitionCursor {
+        let appended_at = reply.appended_at.max(self.reply.appended_at);
         PartitionCursor {
-            next: message.offset.saturating_add(1),
-            basis: Basis::Message { hash, is_large },
+            reply: ReplyFacts { appended_at, ..reply },
+            ..PartitionCursor::after(message)
         }
+    }
+
+    /// Whether both cursors follow the same message.
+    pub fn is_same(self, other: PartitionCursor) -> bool {
+        (self.next, self.basis) == (other.next, other.basis)
+    }
+
+    pub fn witness(self) -> Witness {
+        match (self.basis, self.next.checked_sub(1)) {
+            (Basis::Message { hash, .. }, Some(offset)) => {
+                let micros = self.reply.appended_at;
+                let message = Some(KnownMessage { offset, hash: hash as u32 });
+                Witness {
+                    start: 0,
+                    message,
+                    appended: (micros > 0).then_some(AppendTime { offset, micros }),
+                }
+            }
+            (Basis::LogStart, _) => Witness { start: self.next, ..Witness::default() },
+            _ => Witness::default(),
+        }
+    }
+
+    /// The number of messages that the log is known to have had from the cursor on.
+    pub fn backlog(self) -> u64 {
+        self.reply.end.saturating_sub(self.next)
     }
 
     pub fn has_message(self) -> bool {
@@ -66,7 +120,17 @@ impl PartitionCursor {
     }
 }
 
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+fn message_hash(message: &MessageView<'_>) -> u64 {
+    let id = (message.id >> 64) as u64 ^ message.id as u64;
+    fingerprint(message).hash ^ id ^ message.origin_timestamp.rotate_left(32)
+}
+
+/// The first message of these records, as the judge compares it with a cursor's witness.
+pub(super) fn first_message(records: &[Record]) -> Option<ShownMessage> {
+    ShownMessage::first_of(records, |message| message_hash(message) as u32)
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct TopicPosition {
     stream: String,
     topic: String,
@@ -84,19 +148,40 @@ impl TopicPosition {
         self.created_at = info.map(|info| info.created_at);
         for row in info.iter().flat_map(|info| &info.partitions) {
             self.partitions.entry(row.id).or_insert(match plan.initial_offset {
-                InitialOffset::Earliest => PartitionCursor {
-                    next: 0,
-                    basis: plan.start_time.map_or(Basis::Earliest, Basis::Since),
-                },
+                InitialOffset::Earliest => {
+                    PartitionCursor::new(0, plan.start_time.map_or(Basis::Earliest, Basis::Since))
+                }
                 InitialOffset::Latest => PartitionCursor::reached(row.end()),
-                InitialOffset::At(next) => PartitionCursor { next, basis: Basis::Configured },
+                InitialOffset::At(next) => PartitionCursor::new(next, Basis::Configured),
             });
         }
+    }
+
+    /// Gives a witness to each cursor at the end of a log that has no message left to be one.
+    /// Returns whether there was such a cursor.
+    pub fn note_emptied_logs(&mut self, info: &TopicInfo, by: &Observer<'_>) -> bool {
+        let mut has_changed = false;
+        for row in info.partitions.iter().filter(|row| row.messages_count == 0 && row.end() > 0) {
+            let known = KnownLog {
+                topic_created_at: info.created_at,
+                partition: row.id,
+                ..KnownLog::default()
+            };
+            if let Some(cursor) = self.partitions.get_mut(&row.id)
+                && matches!(cursor.basis, Basis::Reached | Basis::Configured)
+                && cursor.next == row.end()
+                && by.confirms_start(&known, row.end())
+            {
+                *cursor = PartitionCursor::at_log_start(row.end());
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 }
 
 /// Topics that are no longer configured stay, so that they continue if they are listed again.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct MirrorPosition {
     pub topics: Vec<TopicPosition>,
     /// The offsets that retention removed before they were read.
@@ -122,7 +207,22 @@ impl MirrorPosition {
     }
 
     pub fn checkpoint(&self) -> Checkpoint {
-        FORMAT.encode(self, self.to_string())
+        let cursors = self.topics.iter().flat_map(|topic| topic.partitions.values());
+        let facts: Vec<ReplyFacts> = cursors.map(|cursor| cursor.reply).collect();
+        match facts.iter().all(|it| *it == ReplyFacts::default()) {
+            true => FORMAT.encode(self, self.to_string()),
+            false => FORMAT.encode(&(self, facts), self.to_string()),
+        }
+    }
+
+    pub fn decode(saved: &Checkpoint) -> Result<MirrorPosition, CheckpointError> {
+        let Ok((mut position, facts)) = FORMAT.decode::<(MirrorPosition, Vec<ReplyFacts>)>(saved)
+        else {
+            return FORMAT.decode(saved);
+        };
+        let cursors = position.topics.iter_mut().flat_map(|topic| topic.partitions.values_mut());
+        cursors.zip(facts).for_each(|(cursor, facts)| cursor.reply = facts);
+        Ok(position)
     }
 }
 
@@ -153,7 +253,7 @@ pub(crate) fn rewound(
     name: &TopicName,
     partition: Option<u32>,
 ) -> Result<Checkpoint, CheckpointError> {
-    let mut position: MirrorPosition = FORMAT.decode(saved)?;
+    let mut position = MirrorPosition::decode(saved)?;
     let place = position.place(name);
     let topic = &mut position.topics[place];
     if let Some(partition) = partition {

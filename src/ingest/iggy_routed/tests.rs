@@ -584,6 +584,18 @@ fn a_checkpoint_of_version_1_opens_and_is_written_again_unchanged() {
 }
 
 #[test]
+fn a_checkpoint_with_witnesses_is_frozen() {
+    let bytes = include_bytes!("../../../tests/golden/state/v1.iggy_routed_witness").to_vec();
+    let display = "s/t/0=5 s/t/1=8".to_owned();
+    let saved = OpaqueCheckpoint { kind: "iggy_routed".into(), version: 1, bytes, display };
+    let saved = Checkpoint::Opaque(saved);
+    let position = MirrorPosition::decode(&saved).unwrap();
+    let [read, emptied] = [0, 1].map(|partition| position.cursor(0, partition));
+    assert_eq!((read.reply.appended_at, read.backlog(), emptied.witness().start), (100, 15, 8));
+    assert_eq!(position.checkpoint(), saved);
+}
+
+#[test]
 fn the_offsets_of_iggys_connector_are_continued() {
     let mut rig = Rig::new("", 1);
     rig.write(0, 7, 10);

@@ -11,22 +11,21 @@ use std::time::Duration;
 use super::advice::{describe_hole, problem_in, refusal, report};
 use super::follow::{Follow, FollowProgress};
 use super::io::LinkAnswer;
+use super::nodes::UpstreamNodes;
 use super::partition::{PartitionReader, PollOutcome, PollPlan, PollReply};
+use super::policy::{apply_on_history_changed, apply_on_offset_expired};
 use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
-
 use super::schedule::ShownEnd;
+use super::topic::UpstreamTopic;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
-use crate::config::{
-    InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
-};
+use crate::config::{OnMissingUpstream, RoutedMirrorPlan};
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{
-    PartitionInfo, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify,
-};
-use crate::ingest::evidence::{AgreedTopic, Evidence};
+use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
+use crate::ingest::evidence::Evidence;
 use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::ingest::source::SourceError;
 use crate::ingest::watcher::TopicChange;
 use crate::status::problem::Problem;
@@ -78,6 +77,8 @@ pub(super) struct PolledPage {
     pub partition: u32,
     pub records: VecDeque<Record>,
     pub bytes: u64,
+    /// The end of the log, according to that reply.
+    pub end: u64,
 }
 
 /// What an answer leaves for the source to do.
@@ -90,70 +91,11 @@ pub(super) enum AnswerEffect {
     Started(usize),
 }
 
-#[derive(Default)]
-struct UpstreamTopic {
-    /// The index in the position.
-    place: usize,
-    lookup_at: Millis,
-    /// Whether the request that was due at `lookup_at` awaits its answer.
-    is_asking: bool,
-    /// The step that is due at `lookup_at` in place of the lookup, while the topic is created.
-    creation: Option<UpstreamRequest>,
-    /// Empty while the topic is not there.
-    partitions: Vec<PartitionReader>,
-    /// Why it is not, once it was looked up.
-    absence: Option<String>,
-    /// The partitions as the latest lookup has shown them.
-    rows: Vec<PartitionInfo>,
-    has_retention: bool,
-    is_looked_up: bool,
-    /// The search that is due at `lookup_at` in place of the lookup.
-    follow: Option<Follow>,
-    /// The creation time of a topic that lacks the last message read, and that partition.
-    no_copy: Option<(u64, u32)>,
-}
-
-impl UpstreamTopic {
-    fn may_poll(&self, now: Millis) -> bool {
-        !self.is_asking && now < self.lookup_at
-    }
-
-    /// The topic's own request, if it is due and none of its polls is in flight.
-    fn due_request(&self, now: Millis, index: usize) -> Option<UpstreamRequest> {
-        let is_due = !self.is_asking
-            && now >= self.lookup_at
-            && !self.partitions.iter().any(|it| it.schedule.is_polling());
-        let follow = self.follow.as_ref().map(|_| UpstreamRequest::Follow(index));
-        is_due.then(|| follow.or(self.creation).unwrap_or(UpstreamRequest::Lookup(index)))
-    }
-
-    fn record_lookup(&mut self, info: Option<&TopicInfo>, next_lookup_at: Millis) {
-        self.rows = info.map(|info| info.partitions.clone()).unwrap_or_default();
-        self.is_looked_up = true;
-        self.lookup_at = next_lookup_at;
-    }
-
-    /// Places a cursor at the `offset` that was found for its start time. A partition that is newer
-    /// than that time is read whole instead, because a deleted topic may have given the answer.
-    fn start_at_found_offset(&self, position: &mut MirrorPosition, id: u32, offset: u64) {
-        let cursor = match (position.cursor(self.place, id).basis, self.rows.get(id as usize)) {
-            (Basis::Since(time), Some(row)) if row.is_empty_and_newer_than(UnixMicros(time)) => {
-                PartitionCursor { next: 0, basis: Basis::Earliest }
-            }
-            _ => PartitionCursor::reached(offset),
-        };
-        position.topics[self.place].partitions.insert(id, cursor);
-    }
-}
-
 /// What the current session knows. Each start of the source begins with a new one.
 pub(super) struct UpstreamSession {
     plan: Arc<RoutedMirrorPlan>,
     topics: Vec<UpstreamTopic>,
-    /// Whether the cluster has several nodes, so that the one that answers may lag.
-    may_lag: Option<bool>,
-    /// What a majority of those nodes has shown. It outlasts the session.
-    pub evidence: Evidence,
+    nodes: UpstreamNodes,
     /// The round-trip time to upstream, or `None` if it is short.
     pub long_round_trip: Option<Duration>,
     /// The requests that were due at the latest search. All get their turn before the next one.
@@ -166,13 +108,11 @@ pub(super) struct UpstreamSession {
 impl UpstreamSession {
     pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut MirrorPosition) -> UpstreamSession {
         let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
-        let topics =
-            places.map(|place| UpstreamTopic { place, ..UpstreamTopic::default() }).collect();
+        let topics = places.map(UpstreamTopic::at).collect();
         UpstreamSession {
             plan,
             topics,
-            may_lag: None,
-            evidence: Evidence::Pending,
+            nodes: UpstreamNodes::default(),
             long_round_trip: None,
             due: VecDeque::from([UpstreamRequest::Roster]),
             partition_count: 0,
@@ -181,17 +121,20 @@ impl UpstreamSession {
     }
 
     pub fn restart(&mut self, position: &mut MirrorPosition) {
-        let evidence = std::mem::take(&mut self.evidence);
-        *self = UpstreamSession { evidence, ..UpstreamSession::new(self.plan.clone(), position) };
+        let nodes = self.nodes.take_for_next_session();
+        *self = UpstreamSession { nodes, ..UpstreamSession::new(self.plan.clone(), position) };
     }
 
-    fn evidence(&self) -> &Evidence {
-        if self.may_lag == Some(false) { &Evidence::OneNode } else { &self.evidence }
+    pub fn handle_evidence(&mut self, evidence: Evidence, node_in_use: Option<&Arc<str>>) {
+        if self.nodes.handle_evidence(evidence, node_in_use) {
+            let readers = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            readers.for_each(PartitionReader::clear_doubt);
+        }
     }
 
     fn handle_node_count(&mut self, cx: &mut SourceCtx<'_>, count: usize) {
-        self.may_lag = Some(count > 1);
-        if count > 1 {
+        self.nodes.handle_roster(count);
+        if self.nodes.may_lag() {
             cx.request(Action::CompareNodes(self.plan.from.key.clone()));
         }
     }
@@ -228,7 +171,7 @@ impl UpstreamSession {
             _ => false,
         };
         while self.due.pop_front_if(is_put_off).is_some() {}
-        if self.due.is_empty() && self.may_lag.is_some() {
+        if self.due.is_empty() && self.nodes.has_roster() {
             for (index, topic) in self.topics.iter().enumerate() {
                 self.due.extend(topic.due_request(now, index));
                 if allows_polls && topic.may_poll(now) {
@@ -343,7 +286,7 @@ impl UpstreamSession {
     pub fn lag(&self, position: &MirrorPosition) -> Option<(u64, Millis)> {
         let mut lag = 0_u64;
         let mut as_of = Millis::NEVER;
-        let evidence = self.evidence();
+        let evidence = self.nodes.evidence();
         for (index, topic) in self.topics.iter().enumerate() {
             let name = self.name(index);
             let created_at = position.topics[topic.place].created_at?;
@@ -356,6 +299,11 @@ impl UpstreamSession {
                 let awaits_start = matches!(cursor.basis, Basis::Since(_));
                 let end =
                     if awaits_start { end } else { end.max(evidence.end(name, created_at, id)) };
+                // The messages of a log that is too short may all be new.
+                let is_short = (1..cursor.next).contains(&end) && cursor.basis != Basis::Configured;
+                if is_short || partition.is_contradicted() {
+                    return None;
+                }
                 lag = lag.saturating_add(end.saturating_sub(cursor.next));
                 as_of = as_of.min(evidence.date_end(name, created_at, at)?);
             }
@@ -571,8 +519,9 @@ impl UpstreamSession {
         if let Some(effect) = info.and_then(|info| self.follow(cx, saved, index, info)) {
             return Ok(effect);
         }
-        let is_older = |info: &TopicInfo| Some(info.created_at) < saved.created_at;
-        let is_absent = self.evidence().date_absence(&name, 0, cx.now.mono).is_some();
+        let by = self.nodes.observer(&self.plan, index);
+        let is_in_doubt = self.topics[index].doubts(saved.created_at, info, &by, cx.now.mono);
+        let is_absent = self.nodes.evidence().date_absence(&name, 0, cx.now.mono).is_some();
         let absence = match info {
             None if is_absent && self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
                 let detail = format!("upstream topic {name} does not exist");
@@ -580,9 +529,7 @@ impl UpstreamSession {
             }
             None => Some("does not exist"),
             Some(info) if info.partitions.is_empty() => Some("has no partition"),
-            Some(info) if is_older(info) && self.may_lag == Some(true) => {
-                Some("is older than the one that was read; the node may lag")
-            }
+            Some(_) if is_in_doubt => Some("is older than the one that was read; the node may lag"),
             Some(_) => None,
         };
         self.topics[index].absence = absence.map(|why| format!("upstream topic {name} {why}"));
@@ -605,34 +552,47 @@ impl UpstreamSession {
         if saved.created_at != Some(info.created_at) {
             if let Some(known) = saved.created_at {
                 let detail = self.describe_other(index, info.created_at, known);
-                self.allow_restart(cx, problem_in(&name, None, reason::HISTORY_CHANGED, detail))?;
+                let problem = problem_in(&name, None, reason::HISTORY_CHANGED, detail);
+                let unread = saved.partitions.values().map(|cursor| cursor.backlog()).sum();
+                apply_on_history_changed(&self.plan, cx, problem, unread)?;
                 saved.partitions.clear();
                 self.topics[index].partitions.clear();
             }
             saved.created_at = Some(info.created_at);
             effect = AnswerEffect::Moved;
         }
-        self.adopt_partitions(cx, index, info).map(|()| effect)
+        self.adopt_partitions(cx, saved, index, info)?;
+        let has_new_witness =
+            saved.note_emptied_logs(info, &self.nodes.observer(&self.plan, index));
+        Ok(if has_new_witness && matches!(effect, AnswerEffect::None) {
+            AnswerEffect::Moved
+        } else {
+            effect
+        })
     }
 
     /// Gives each partition of a lookup a reader, and drops the readers of removed partitions.
     fn adopt_partitions(
         &mut self,
         cx: &mut SourceCtx<'_>,
+        saved: &TopicPosition,
         index: usize,
         info: &TopicInfo,
     ) -> Result<(), SourceError> {
         let name = self.name(index).clone();
         let count = info.partitions.len();
-        let is_agreed = self.evidence().date_absence(&name, count as u32, cx.now.mono).is_some();
+        let by = self.nodes.observer(&self.plan, index);
         let topic = &mut self.topics[index];
+        let is_removal_believed = topic.show_lookup_to_readers(info, &by, cx.now.mono);
         if count < topic.partitions.len() {
-            if !is_agreed {
+            if !is_removal_believed {
                 // This node may not have learned of the latest partitions yet.
                 return Ok(());
             }
+            let unread =
+                saved.partitions.range(count as u32..).map(|(_, it)| it.backlog()).sum::<u64>();
             let text = format!("{name} has {count} partitions left; unread messages are lost");
-            report(cx, ("partition_removed", 1), text);
+            report(cx, ("partition_removed", unread.max(1)), text);
         }
         topic.partitions.resize_with(count, PartitionReader::default);
         topic.partitions.iter_mut().for_each(|partition| partition.handle_lookup(info));
@@ -676,17 +636,28 @@ impl UpstreamSession {
         let outcome = partition.handle_reply(cursor, reply, has_retention);
         if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
             partition.measure(polled);
+            partition.clear_doubt();
         }
-        if !matches!(outcome, PollOutcome::Short | PollOutcome::Again | PollOutcome::OverlapAlone) {
+        if !matches!(
+            outcome,
+            PollOutcome::Doubtful(_) | PollOutcome::Again | PollOutcome::OverlapAlone
+        ) {
             partition.short_since = None;
         }
+        let end = partition.end.map_or(0, |(end, _)| end);
         if let Some(shown) = partition.handle_outcome(cursor, &outcome) {
             self.schedule_poll(cx.now.mono, topic, id, shown);
         }
         if let PollOutcome::Records(records) = outcome {
             let records = records.into();
             let bytes = polled.body_len();
-            return Ok(AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes }));
+            return Ok(AnswerEffect::Page(PolledPage {
+                topic,
+                partition: id,
+                records,
+                bytes,
+                end,
+            }));
         }
         let is_gap = matches!(outcome, PollOutcome::Expired(_));
         let Some(moved) = self.apply_policy(cx, (topic, id), position, outcome)? else {
@@ -709,102 +680,110 @@ impl UpstreamSession {
     ) -> Result<Option<PartitionCursor>, SourceError> {
         let cursor = position.cursor(self.place(topic), id);
         let next = cursor.next;
-        let lost = match outcome {
+        let created_at = position.topics[self.place(topic)].created_at.unwrap_or(0);
+        let known = self.partition(topic, id).known_log(cursor, created_at, id);
+        if let PollOutcome::Begins(start)
+        | PollOutcome::Expired(start)
+        | PollOutcome::Vanished(start) = outcome
+            && !self.nodes.observer(&self.plan, topic).confirms_start(&known, start)
+        {
+            let (cluster, name) = (self.plan.from.key.clone(), self.name(topic).clone());
+            cx.request(Action::CompareStarts { cluster, topic: name, partition: id });
+            self.partition(topic, id).doubt_start();
+            self.wait(cx.now.mono, topic, id);
+            return Ok(None);
+        }
+        match outcome {
             PollOutcome::Records(_)
             | PollOutcome::CaughtUp
             | PollOutcome::Again
-            | PollOutcome::OverlapAlone => {
-                return Ok(None);
-            }
+            | PollOutcome::OverlapAlone => Ok(None),
             PollOutcome::NeedsLookup => {
-                self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(cx.now.mono);
-                return Ok(None);
+                self.look_up_now(cx.now.mono, topic);
+                Ok(None)
             }
-            PollOutcome::Anchored(cursor) => return Ok(Some(cursor)),
-            PollOutcome::Begins(offset) => return Ok(Some(PartitionCursor::reached(offset))),
+            PollOutcome::Anchored(cursor) => Ok(Some(cursor)),
+            PollOutcome::Begins(offset) => Ok(Some(PartitionCursor::at_log_start(offset))),
             PollOutcome::Hole(offset) => {
                 cx.warn(self.about(topic, id, &describe_hole(next, offset)));
-                return Ok(Some(PartitionCursor::reached(offset)));
+                Ok(Some(PartitionCursor::reached(offset)))
             }
             PollOutcome::Expired(earliest) => {
-                return self.skip_expired(cx, (topic, id), next, earliest).map(Some);
+                let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
+                let subject = format!("{} partition {id}", self.name(topic));
+                apply_on_offset_expired(&self.plan, cx, &subject, next, earliest..end).map(Some)
             }
-            PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => return Ok(None),
+            PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => Ok(None),
             PollOutcome::Vanished(end) => {
                 let why =
                     format!("the log ends at {end}, but has no message from offset {next} on");
                 report(cx, (reason::OFFSET_EXPIRED.code, 1), self.about(topic, id, &why));
-                return Ok(None);
+                Ok(None)
             }
             PollOutcome::Wrong(why) => {
-                let detail = self.about(topic, id, &why);
-                return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
+                Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, self.about(topic, id, &why)))
             }
-            PollOutcome::Short => {
-                let since = self.wait(cx.now.mono, topic, id);
-                let grace = self.plan.reset_grace;
-                let created_at = position.topics[self.place(topic)].created_at.unwrap_or(0);
-                let is_short = |agreed: &AgreedTopic| agreed.ends_below(created_at, id, next);
-                let is_conclusive = self.may_lag != Some(true)
-                    || self
-                        .evidence
-                        .settled_topic(self.name(topic), since, grace)
-                        .is_some_and(is_short);
-                if cx.now.mono.since(since) < grace || !is_conclusive {
-                    return Ok(None);
-                }
-                format!("the log no longer reaches offset {next}")
-            }
-            PollOutcome::Lost(why) => why,
-        };
-        let detail = self.about(topic, id, &lost);
-        let problem = problem_in(self.name(topic), Some(id), reason::ROUTED_HISTORY_LOST, detail);
-        self.allow_restart(cx, problem)?;
-        *self.partition(topic, id) = PartitionReader::default();
-        // The topic may have been replaced, so it is looked up before the next poll.
-        self.topics[topic].lookup_at = cx.now.mono;
-        Ok(Some(PartitionCursor::default()))
+            PollOutcome::Doubtful(shown) => self.judge(cx, topic, cursor, &known, shown),
+        }
     }
 
-    fn skip_expired(
+    /// Shows a reply to the partition's judge, and returns where the cursor moves.
+    fn judge(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        (topic, id): (usize, u32),
-        next: u64,
-        earliest: u64,
-    ) -> Result<PartitionCursor, SourceError> {
-        let last = earliest - 1;
-        let why = format!("retention removed offsets {next} to {last} before they were copied");
-        let detail = self.about(topic, id, &why);
-        let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
-        let cursor = match (self.plan.on_offset_expired, self.plan.initial_offset) {
-            (OnOffsetExpired::Fail, _) => {
-                return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
+        topic: usize,
+        cursor: PartitionCursor,
+        known: &KnownLog,
+        shown: ShownLog,
+    ) -> Result<Option<PartitionCursor>, SourceError> {
+        let (id, now) = (known.partition, cx.now.mono);
+        let by = self.nodes.observer(&self.plan, topic);
+        let reader = &mut self.topics[topic].partitions[id as usize];
+        let has_differed = shown.first.is_some() && !reader.is_probing();
+        match reader.judge(known, &Observation::Poll(shown), &by, now) {
+            // This node has kept what the others have trimmed, so its message becomes the anchor.
+            Verdict::Continue if has_differed => {
+                return Ok(Some(PartitionCursor::reached(cursor.next)));
             }
-            (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => {
-                PartitionCursor::reached(earliest)
+            Verdict::Doubted(doubt) if doubt.probe() == Some(Probe::Lookup) => {
+                self.look_up_now(now, topic)
             }
-            (_, InitialOffset::Latest) => PartitionCursor::reached(end.max(earliest)),
-            (_, InitialOffset::At(at)) => {
-                PartitionCursor { next: at.max(earliest), basis: Basis::Configured }
+            Verdict::Continue | Verdict::Doubted(_) => self.wait(now, topic, id),
+            Verdict::Ended(ending) => {
+                return self.end_log(cx, topic, cursor, known, (ending, shown)).map(Some);
             }
-        };
-        let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
-        let text = format!("offset_expired: {detail}; the copy continues at {}", cursor.next);
-        report(cx, lost, text);
-        Ok(cursor)
+        }
+        Ok(None)
     }
 
-    /// Applies `on_history_changed`.
-    fn allow_restart(&self, cx: &mut SourceCtx<'_>, problem: Problem) -> Result<(), SourceError> {
-        if self.plan.on_history_changed == OnHistoryChanged::Fail {
-            return Err(SourceError::of(SourceError::BadMessage, problem));
+    /// Handles the verdict that a partition has another log. Returns the cursor in that one.
+    fn end_log(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        topic: usize,
+        cursor: PartitionCursor,
+        known: &KnownLog,
+        (ending, shown): (Ending, ShownLog),
+    ) -> Result<PartitionCursor, SourceError> {
+        let id = known.partition;
+        let detail = self.about(topic, id, &ending.describe(known, &shown));
+        let unread = std::mem::take(self.partition(topic, id)).backlog(cursor);
+        if cursor.next == 0 {
+            // No policy applies, because the next log is read from the same offset.
+            let text = format!("{detail}; {unread} messages were purged before they were read");
+            report(cx, (reason::ROUTED_HISTORY_LOST.code, unread), text);
+        } else {
+            let problem =
+                problem_in(self.name(topic), Some(id), reason::ROUTED_HISTORY_LOST, detail);
+            apply_on_history_changed(&self.plan, cx, problem, unread)?;
         }
-        let Problem { reason, detail, .. } = problem;
-        let text = format!("{}: {detail}; the copy restarts at the first message", reason.code);
-        report(cx, (reason.code, 1), text);
-        cx.request(Action::NewEpoch);
-        Ok(())
+        self.look_up_now(cx.now.mono, topic);
+        Ok(PartitionCursor::default())
+    }
+
+    /// Has the topic looked up before any further poll.
+    fn look_up_now(&mut self, now: Millis, topic: usize) {
+        self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now);
     }
 
     /// Delays the partition's next poll if this one was answered from a deleted topic, and returns
@@ -828,7 +807,7 @@ impl UpstreamSession {
         }
         let now = cx.now.mono;
         let since = *self.partition(topic, id).deleted_topic_seen_since.get_or_insert(now);
-        if now.since(since) < self.plan.reset_grace || self.may_lag == Some(false) {
+        if now.since(since) < self.plan.reset_grace || !self.nodes.may_lag() {
             self.wait(now, topic, id);
             return true;
         }
@@ -840,14 +819,14 @@ impl UpstreamSession {
         false
     }
 
-    /// Delays a partition that seems too short, and returns since when it has. The topic is looked
-    /// up first, because it may have been replaced.
-    fn wait(&mut self, now: Millis, topic: usize, id: u32) -> Millis {
+    /// Delays a partition whose log is in doubt. The topic is looked up first, because it may have
+    /// been replaced.
+    fn wait(&mut self, now: Millis, topic: usize, id: u32) {
         let pause = self.plan.retry_interval;
         self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now + pause);
         let partition = self.partition(topic, id);
         partition.schedule.back_off_until(now + pause);
-        *partition.short_since.get_or_insert(now)
+        partition.short_since.get_or_insert(now);
     }
 
     fn partition(&mut self, topic: usize, id: u32) -> &mut PartitionReader {

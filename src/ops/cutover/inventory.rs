@@ -8,18 +8,22 @@ use super::mistyped;
 use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::iggy_wire::PollFrom;
+use crate::iggy_wire::{PollFrom, Verify};
+use crate::ingest::log_identity::{KnownLog, Observation};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::topics::{self, Refusal};
 use crate::ops::verify::SavedEntries;
-use crate::statefile::FeedState;
+use crate::shard::mirror::history::shown_log;
+use crate::statefile::balanced_acks::SavedAcks;
+use crate::statefile::witness::Witness;
+use crate::statefile::{FeedState, StateFiles};
 
 /// One upstream partition.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CopyProgress {
     pub created_at: u64,
     pub end: u64,
-    /// `None` if no position in this topic is saved.
+    /// `None` if no position in the present log is saved.
     pub position: Option<u64>,
     /// Upstream has no message at or above the position.
     pub is_copied: bool,
@@ -47,6 +51,7 @@ impl UpstreamInventory {
         source: &MirrorPlan,
         clusters: &MirrorClusters,
         saved: &SavedEntries,
+        files: &StateFiles,
     ) -> Result<UpstreamInventory, AdminError> {
         let found = topics::discover(config, source, clusters).await?;
         let up = &clusters.up;
@@ -67,11 +72,12 @@ impl UpstreamInventory {
             topics.iter().zip(&infos).filter_map(|(topic, info)| Some((topic, info.as_ref()?)));
         let all = existing
             .flat_map(|(topic, info)| (0..info.partitions_count).map(move |id| (topic, info, id)));
+        let logs = SavedAcks::read(files, &source.key).unwrap_or_default();
         let partitions = try_side_by_side(all, async |(topic, info, id)| {
             let log = up.partition(&topic.upstream, id, info).await?;
             let entry = saved.get(topic).and_then(|entries| entries.get(&id));
             let progress =
-                read_progress(&log, info.created_at, entry, options.follows_history).await?;
+                read_progress(&log, info.created_at, entry, &logs, options.follows_history).await?;
             Ok(((topic.upstream.clone(), id), progress))
         });
         let partitions = partitions.await?.into_iter().collect();
@@ -86,11 +92,12 @@ impl UpstreamInventory {
         source: &MirrorPlan,
         clusters: &MirrorClusters,
         saved: &SavedEntries,
+        files: &StateFiles,
     ) -> Option<UpstreamInventory> {
         let up = &clusters.up;
         up.require_majority().and_then(|()| up.require_leader()).err()?;
         up.accept_minority(true);
-        let inventory = UpstreamInventory::read(config, source, clusters, saved).await;
+        let inventory = UpstreamInventory::read(config, source, clusters, saved, files).await;
         up.accept_minority(false);
         inventory.ok()
     }
@@ -133,6 +140,7 @@ async fn read_progress(
     log: &PartitionClient<'_>,
     created_at: u64,
     entry: Option<&FeedState>,
+    logs: &SavedAcks,
     follows_history: bool,
 ) -> Result<CopyProgress, AdminError> {
     let end = log.log_end().await?;
@@ -141,7 +149,12 @@ async fn read_progress(
     // message looks the same after retention, so its feed stays where it is.
     let has_ended = |entry: &FeedState| end == 0 && entry.last.is_some_and(|last| last.offset > 0);
     let entry = entry.filter(|entry| !(follows_history && has_ended(entry)));
-    let position = entry.map(|entry| entry.position);
+    let mut position = entry.map(|entry| entry.position);
+    if let Some(entry) = entry.filter(|entry| end < entry.position)
+        && is_other_log(log, logs.log_of(entry).witness).await?
+    {
+        position = None;
+    }
     let is_copied = match position {
         // After a crash, a server may report an end whose messages it has lost.
         Some(position) if position < end => {
@@ -150,6 +163,14 @@ async fn read_progress(
         _ => position.is_some(),
     };
     Ok(CopyProgress { created_at, end, position, is_copied })
+}
+
+/// Whether the first message of a log that is too short contradicts the witness. If it does not,
+/// the log may only have lost its tail, and the copy has all that is left.
+async fn is_other_log(log: &PartitionClient<'_>, witness: Witness) -> Result<bool, AdminError> {
+    let polled = log.poll(PollFrom::First, 1).await?;
+    let shown = shown_log(0, 0, &polled, &polled.scan(Verify::Full).unwrap_or_default());
+    Ok(KnownLog { witness, ..KnownLog::default() }.compare(&Observation::Poll(shown)).is_some())
 }
 
 #[cfg(test)]

@@ -9,10 +9,11 @@
 //! the cluster had in the previous comparison too.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::inventory::{NodeInventory, ShownTopic};
 use crate::batch::TopicName;
-use crate::ingest::evidence::{AgreedPartition, AgreedTopic};
+use crate::ingest::evidence::{AgreedPartition, AgreedStart, AgreedTopic};
 
 /// Iggy commits a message once half of its replicas have it, but never waits for more than these.
 /// That is a majority of three or five replicas, and less than one of four or seven.
@@ -49,6 +50,7 @@ impl Votes<'_> {
             partitions: vec![],
             is_disputed: false,
             has_replica_majority: 2 * self.silent_count < replicas,
+            has_majority_in_step: true,
         };
         for partition in 0..model.ends.len() {
             let ends = self.inventories.iter().map(|node| end_at(node, partition));
@@ -57,9 +59,21 @@ impl Votes<'_> {
             let at_leader = self.leader.map_or(0, |leader| end_at(leader, partition));
             topic.is_disputed |= end.is_none();
             let end = end.unwrap_or(0).max(at_leader);
-            topic.partitions.push(AgreedPartition { end, absent_at: None });
+            let start = self.agreed_start(name, model, partition);
+            topic.partitions.push(AgreedPartition { end, start, absent_at: None });
         }
         Some(topic)
+    }
+
+    fn agreed_start(&self, name: &TopicName, model: &ShownTopic, partition: usize) -> AgreedStart {
+        if model.replicas.is_some() {
+            return AgreedStart::AtPrimary;
+        }
+        let topics = self.inventories.iter().filter_map(|node| node.topics.get(name));
+        let logs = topics
+            .filter(|topic| topic.created_at == model.created_at)
+            .filter_map(|it| Some(*it.starts.get(partition)?..*it.ends.get(partition)?));
+        majority_start(logs.collect(), self.node_count)
     }
 
     /// A topic is absent only if a majority of all nodes lacks it. The leader has no say of its
@@ -88,6 +102,15 @@ fn committed_end(mut ends: Vec<u64>, replicas: usize, silent: usize) -> Option<u
     let silent_replicas = silent.min(replicas.saturating_sub(answering_replicas));
     let quorum = replicas.div_ceil(2).min(MAX_COMMIT_QUORUM);
     ends.get((quorum - 1).checked_sub(silent_replicas)?).copied()
+}
+
+/// The start of a partition, from the offsets that each answering node holds.
+fn majority_start(mut logs: Vec<Range<u64>>, node_count: usize) -> AgreedStart {
+    let others = node_count / 2;
+    logs.sort_unstable_by_key(|log| log.start);
+    let lacks_below = logs.iter().rev().nth(others).map_or(0, |log| log.start);
+    let holding = logs.iter().filter(|log| !log.is_empty()).nth(others);
+    AgreedStart::Counted { lacks_below, holds_from: holding.map_or(u64::MAX, |log| log.start) }
 }
 
 /// How one node differs from its cluster, beyond the delay of a healthy follower.
@@ -131,6 +154,17 @@ impl<'a> NodeInRound<'a> {
         self.ends(name).any(|(shown, agreed)| shown > agreed)
     }
 
+    /// Whether the node's log of a partition begins later than that of the majority.
+    pub fn lacks_first_messages(self, name: &TopicName, partition: u32) -> bool {
+        let partition = partition as usize;
+        let own = self.node.topics.get(name).and_then(|topic| topic.starts.get(partition));
+        let agreed = self.agreed.get(name).and_then(|topic| topic.partitions.get(partition));
+        own.zip(agreed).is_some_and(|(own, agreed)| match agreed.start {
+            AgreedStart::Counted { lacks_below, .. } => *own > lacks_below,
+            AgreedStart::AtPrimary => false,
+        })
+    }
+
     /// Whether the node has every topic and every message of the cluster.
     pub fn is_complete(self, node_count: usize) -> bool {
         self.agreed.keys().all(|name| self.node.topics.contains_key(name))
@@ -169,9 +203,9 @@ impl NodeDeviation {
         topics + usize::from(self.has_other_leader)
     }
 
-    pub fn concerns(&self, topic: &TopicName) -> bool {
-        let lists = [&self.outdated_topics, &self.short_topics, &self.surplus_topics];
-        lists.iter().any(|topics| topics.contains(topic))
+    /// The topics in which the node differs in any way.
+    pub fn topics(&self) -> BTreeSet<&TopicName> {
+        self.outdated_topics.iter().chain(&self.short_topics).chain(&self.surplus_topics).collect()
     }
 
     /// Whether the node's lookups of topics cannot be believed.
@@ -202,7 +236,20 @@ pub(super) fn is_ahead_somewhere(node: &NodeInventory, other: &NodeInventory) ->
 
 #[cfg(test)]
 mod tests {
-    use super::committed_end;
+    use super::*;
+
+    #[test]
+    fn a_start_needs_a_majority_and_stays_open_while_a_silent_node_could_decide_it() {
+        for (logs, lacks_below, holds_from) in [
+            (vec![20..30, 0..30, 0..30], 0, 0),
+            (vec![20..30, 10..30, 0..30], 10, 10),
+            (vec![20..30, 0..30], 0, 20),
+            (vec![30..30, 30..30], 30, u64::MAX),
+            (vec![20..30, 0..0], 0, u64::MAX),
+        ] {
+            assert_eq!(majority_start(logs, 3), AgreedStart::Counted { lacks_below, holds_from });
+        }
+    }
 
     #[test]
     fn an_end_needs_a_majority_of_the_replicas_and_not_of_the_nodes() {

@@ -35,6 +35,8 @@ pub(crate) struct ShownTopic {
     pub created_at: u64,
     /// The end offset of each partition.
     pub ends: Vec<u64>,
+    /// The offset of each partition's first message, or its end if it has none.
+    pub starts: Vec<u64>,
     /// How many nodes keep each partition, on Iggy 0.10. Otherwise all do.
     pub replicas: Option<usize>,
     messages: u64,
@@ -61,6 +63,8 @@ impl ShownTopic {
     pub fn new(info: &TopicInfo, previous: Option<&ShownTopic>) -> ShownTopic {
         let end_of = |partition| info.partition(partition).map_or(0, |row| row.end());
         let ends: Vec<u64> = (0..info.partitions.len() as u32).map(end_of).collect();
+        let start_of = |partition| info.partition(partition).map_or(0, |row| row.start());
+        let starts = (0..ends.len() as u32).map(start_of).collect();
         let factor = info.options.iter().find(|option| option.key == "replication_factor");
         ShownTopic {
             created_at: info.created_at,
@@ -69,6 +73,7 @@ impl ShownTopic {
             bytes: info.size,
             is_stable: previous.is_some_and(|it| it.has_counters_of(info) && it.ends == ends),
             ends,
+            starts,
         }
     }
 

@@ -5,6 +5,7 @@
 //! are [recognized](super::identity). A round does not wait long for a node that the majority does
 //! not need.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::inventory::{Inspection, NodeInventory};
 use super::nodes::Nodes;
 use super::read_choice::{Candidate, ReadChoice};
 use super::view::{ClusterView, NodeHealth, NodeView, Quorum};
+use crate::batch::TopicName;
 use crate::config::same_address;
 use crate::ingest::evidence::{Evidence, MajorityTopics, TopicScope};
 use crate::sabotage::UnitSabotage;
@@ -40,6 +42,8 @@ const ROUNDS_PER_ROSTER: u64 = 5;
 /// All topics are looked up in one of so many rounds, because a change can leave their counters as
 /// they were.
 const ROUNDS_PER_FULL_INSPECTION: u64 = 150;
+/// The starts of a partition are compared in so many rounds after a reader has asked for that.
+const ROUNDS_PER_START_REQUEST: u64 = 3;
 
 /// How an [`Inspection`] has ended. The error is a text for the operator.
 pub(crate) type InspectionResult = Result<(Place, NodeInventory), String>;
@@ -129,6 +133,8 @@ pub(crate) struct ClusterSurvey {
     round_number: u64,
     ended_at: Option<Millis>,
     is_hurried: bool,
+    /// The partitions whose starts are compared, each with the last round in which they are.
+    wanted_starts: BTreeMap<(TopicName, u32), u64>,
     /// Whether the latest round has found any change, or no leader.
     is_active: bool,
     choice: ReadChoice,
@@ -152,6 +158,7 @@ impl ClusterSurvey {
             round_number: 0,
             ended_at: None,
             is_hurried: false,
+            wanted_starts: BTreeMap::new(),
             is_active: true,
             choice: ReadChoice::default(),
             agreed: Arc::default(),
@@ -194,6 +201,14 @@ impl ClusterSurvey {
     /// Makes the next round begin as soon as possible.
     pub fn hurry(&mut self) {
         self.is_hurried = true;
+    }
+
+    /// Takes the request of a reader whose node lacks the first messages of a partition. If the
+    /// majority has them, such a node counts as behind for a while, and another one is read.
+    /// Otherwise starts are not compared, because retention makes them differ all the time.
+    pub fn compare_starts(&mut self, topic: TopicName, partition: u32) {
+        self.wanted_starts.insert((topic, partition), self.round_number + ROUNDS_PER_START_REQUEST);
+        self.hurry();
     }
 
     /// When [`ClusterSurvey::poll_inspections`] and [`ClusterSurvey::poll_round_end`] must be
@@ -359,6 +374,7 @@ impl ClusterSurvey {
         let is_leader_silent =
             leader_name.is_none() || (self.view.leader.is_some() && counted.leader.is_none());
         let fresh_leader = leader_name.as_deref().filter(|_| round.asks_rosters);
+        self.wanted_starts.retain(|_, last_round| *last_round >= self.round_number);
         self.judge_nodes(round.began_at, votes, fresh_leader, &mut agreed);
         self.remember_answers(round.began_at, votes, has_majority);
         self.is_active |= has_majority && leader_name.is_none();
@@ -367,6 +383,7 @@ impl ClusterSurvey {
         let has_moved = self.view.in_use.as_ref() != self.choice.chosen();
         self.steady.take_if(|(name, _)| has_moved || leader_name.as_ref() != Some(name));
         self.steady = self.steady.take().or(leader_name.map(|name| (name, round.began_at)));
+        self.count_nodes_in_step(&mut agreed);
         date_new_partitions(&mut agreed, self.view.evidence.majority());
         self.agreed = Arc::new(agreed);
         // Any node may have been the primary of a partition.
@@ -422,6 +439,13 @@ impl ClusterSurvey {
                 node.previous.as_deref().map(|node| NodeInRound { node, agreed: &self.agreed });
             let mut deviation: NodeDeviation =
                 before.map(|it| now.deviation(it, self.roster.count())).unwrap_or_default();
+            for (name, partition) in self.wanted_starts.keys() {
+                if now.lacks_first_messages(name, *partition)
+                    && !deviation.short_topics.contains(name)
+                {
+                    deviation.short_topics.push(name.clone());
+                }
+            }
             let named = vote.inventory.leader().map(|node| &*node.name);
             deviation.has_other_leader = leader.zip(named).is_some_and(|(a, b)| a != b);
             let since = node.surplus_since.unwrap_or(at);
@@ -440,6 +464,24 @@ impl ClusterSurvey {
         }
         for name in disputed {
             agreed.entry(name).and_modify(|topic| topic.is_disputed = true);
+        }
+    }
+
+    fn count_nodes_in_step(&self, agreed: &mut AgreedTopics) {
+        let mut answering = 0;
+        let mut deviating = BTreeMap::<&TopicName, usize>::new();
+        for node in self.nodes.iter().filter(|node| self.is_shown(node) && node.view.answers()) {
+            answering += 1;
+            if let NodeHealth::Behind(deviation) = &node.view.health {
+                deviation
+                    .topics()
+                    .into_iter()
+                    .for_each(|it| *deviating.entry(it).or_default() += 1);
+            }
+        }
+        for (name, topic) in agreed {
+            let in_step = answering - deviating.get(name).unwrap_or(&0);
+            topic.has_majority_in_step = in_step >= self.roster.majority();
         }
     }
 

@@ -144,19 +144,6 @@ impl ClusterView {
         self.nodes.iter().find(|node| node.place.as_ref().is_some_and(|place| place.is(address)))
     }
 
-    /// Whether a majority of the nodes answers, and shows `topic` as the cluster has it.
-    ///
-    /// A silent node counts as having every message. If one of three nodes is silent, the longer
-    /// log of the other two therefore passes for the cluster's, although it may be a lost tail.
-    pub fn has_majority_in_step(&self, topic: &TopicName) -> bool {
-        let is_in_step = |node: &&NodeView| match &node.health {
-            NodeHealth::Current => true,
-            NodeHealth::Behind(deviation) => !deviation.concerns(topic),
-            NodeHealth::Silent(_) | NodeHealth::Foreign(_) => false,
-        };
-        self.nodes.iter().filter(is_in_step).count() > self.node_count / 2
-    }
-
     /// Whether the node at `address` has kept messages of `topic` that the majority lacks.
     pub fn has_surplus(&self, address: &str, topic: &TopicName) -> bool {
         self.deviation_with_surplus(address, topic).is_some()

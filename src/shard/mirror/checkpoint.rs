@@ -120,6 +120,11 @@ impl MirrorCheckpoint {
         self.has_position.then_some(&self.state_entry)
     }
 
+    /// Whether the entry has a position in another upstream topic than the one created then.
+    pub fn is_in_other_topic(&self, created_at: u64) -> bool {
+        self.has_position && self.state_entry.upstream_created_at != created_at
+    }
+
     /// Drops the position, so that the next save leaves the entry out.
     pub fn forget(&mut self) {
         self.has_position = false;

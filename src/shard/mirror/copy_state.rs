@@ -4,22 +4,19 @@
 //! change neither its connections, nor its memory, nor its status, and return the next query
 //! instead of sending it.
 
-use std::ops::ControlFlow::{Break, Continue};
+use std::ops::ControlFlow::Continue;
 use std::ops::Range;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
-use super::history::UpstreamHistory;
-use super::known_end::KnownEnd;
-use super::parts::{FeedConfig, FeedTransition, Flow, fail_with_cause};
+use super::history::{UpstreamHistory, first_message};
+use super::parts::{FeedConfig, Flow, fail_with_cause};
 use super::resuming::locate::CopyStart;
 use super::stop::destination_lost_reason;
 use crate::config::OnDestinationLost;
-use crate::iggy_wire::{Polled, TopicInfo};
+use crate::iggy_wire::{Polled, Verify};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
-use crate::status::reason;
-use crate::time::UnixMicros;
 
 /// The destination partition at the start of a new copy.
 pub(crate) struct CopyTarget {
@@ -43,45 +40,6 @@ impl CopyState<'_> {
         self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause().is_some()
     }
 
-    /// Checks that a lookup shows the upstream partition that the position belongs to.
-    pub fn check_upstream(&mut self, ctx: &mut Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
-        let other = self.history.check_topic_creation_time(ctx, self.checkpoint, info)?;
-        self.history.account_for_lookup(ctx.now.mono, ctx.conns, self.checkpoint, info);
-        if other.is_some() {
-            self.history.close_account_of_replaced_log(self.checkpoint, ctx)?;
-        }
-        let is_removed = self.history.followed_removal_at().is_some();
-        if let Some(seen) = other.filter(|_| !self.is_new_copy() && !is_removed) {
-            let detail = format!(
-                "upstream topic {} was created at {}, the saved position belongs to the one \
-                 created at {}",
-                self.config.topic.upstream,
-                UnixMicros(seen),
-                UnixMicros(self.checkpoint.state_entry().upstream_created_at)
-            );
-            let reason = reason::HISTORY_CHANGED;
-            self.history.apply_on_history_changed(self.checkpoint, reason, detail, None)?;
-            // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
-            return Break(FeedTransition::ResumeAgain);
-        }
-        let row = self.history.check_partition(info, self.config.partition)?;
-        if other.is_none() && !self.history.known_end.has_log_ended() {
-            if !ctx.conns.may_topic_counts_lag(self.history.conn) {
-                self.history.known_end.check_for_shrinking(row.end());
-            }
-            self.history.reopen_account(self.checkpoint);
-        }
-        let is_added_again =
-            self.checkpoint.deleted_backlog().is_some_and(|gap| gap.found_at < row.created_at);
-        if is_added_again && self.history.follows_changes() && !self.is_new_copy() {
-            // A comparison would not show this if nothing was copied.
-            let detail = "the upstream partition was removed and added again".to_owned();
-            self.history.apply_loss_policy(self.checkpoint, detail)?;
-            return Break(FeedTransition::ResumeAgain);
-        }
-        Continue(())
-    }
-
     /// Begins the copy of another log, or of the same one if the destination was lost. `polled` is
     /// the reply that has shown the start.
     pub fn start_copy(
@@ -93,13 +51,12 @@ impl CopyState<'_> {
     ) {
         let CopyTarget { created_at, end, messages_appended_after_loss, repeats } = target;
         let upstream = self.history.topic_created_at();
-        self.history.forget_short_log();
         let is_begun = self.history.is_following_change()
             && !self.history.has_other_log(self.checkpoint)
             && self.checkpoint.deleted_backlog().is_none()
             && (at.offset, self.checkpoint.position()) == (0, 0)
             && self.checkpoint.expected_destination_end() == Some(end);
-        if self.history.begin_new_copy(self.checkpoint) {
+        if self.history.begin_new_copy(self.checkpoint, is_begun) {
             self.checkpoint.restart_after_destination_loss(
                 ctx,
                 at.offset,
@@ -108,15 +65,16 @@ impl CopyState<'_> {
                 created_at,
             );
         } else if !is_begun {
-            self.history.known_end = KnownEnd::default();
             self.checkpoint.mark_outdated_gaps(upstream);
             self.checkpoint.start_copy(at.offset, end, upstream, created_at);
             self.checkpoint.set_message_before_start(at.message_before_start);
             self.checkpoint.record_gap_of_reset(ctx, at.forgotten_position);
             self.checkpoint.record_repeats(ctx, repeats);
         }
-        if at.offset > 0 && at.message_before_start.is_none() {
-            self.history.known_end.set_backlog_head(polled);
+        self.history.handle_log_start(at.log_start);
+        if at.offset > 0 {
+            let records = polled.scan(Verify::Full).unwrap_or_default();
+            self.history.adopt_witness(self.checkpoint, first_message(&records));
         }
     }
 

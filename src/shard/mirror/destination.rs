@@ -101,9 +101,9 @@ impl Destination {
         self.leader.conn()
     }
 
-    /// Whether the destination is known to be a single server, and not a cluster.
-    pub fn is_one_node(&self, ctx: &Ctx<'_>) -> bool {
-        ctx.conns.nodes(self.conn()).is_some_and(|nodes| !nodes.are_several())
+    /// Whether the node in use may lag behind others.
+    pub fn may_lag(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.conns.may_lag(self.conn())
     }
 
     /// How long the destination may still append a send whose connection was lost.

@@ -4,6 +4,7 @@ use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{Recopy, StopCause};
 use crate::statefile::held_topics::TopicHold;
+use crate::statefile::witness::Witness;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum MirrorEvent {
@@ -39,7 +40,10 @@ pub(crate) enum MirrorEvent {
     /// The upstream topic with this creation time has another name now, under which the source
     /// copies it from its first message. Its backlog is therefore no loss.
     Renamed(u64),
-    /// Where the partition of that topic has ended at its first lookup under the new name.
+    /// The upstream topic with this creation time was listed under another name, and has this one
+    /// now.
+    RenamedHere(u64),
+    /// Where the partition of a renamed topic has ended at its first lookup under the new name.
     EndAfterRename { created_at: u64, end: u64 },
     /// A lookup shows that the partition was removed or added again, which no count may show.
     PartitionChanged,
@@ -74,6 +78,6 @@ pub(crate) struct SavedStartOffset {
     pub forgotten_position: Option<u64>,
     /// Set if an operator has ordered a copy from the first message.
     pub recopy: Option<Recopy>,
-    /// When `offset` was fixed, by the daemon's clock, in microseconds.
-    pub fixed_at_micros: u64,
+    /// What the log was like when `offset` was fixed.
+    pub witness: Witness,
 }

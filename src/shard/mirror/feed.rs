@@ -18,7 +18,6 @@ use super::copying::{bad_record, send};
 use super::event::MirrorEvent;
 use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
-use super::known_end::KnownEnd;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
 use super::report::FeedReport;
 use super::resuming::kept_copy::KeptCopyCheck;
@@ -33,7 +32,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::statefile::FeedState;
-use crate::statefile::balanced_acks::{Backlog, BalancedAcks};
+use crate::statefile::balanced_acks::{BalancedAcks, SavedLog};
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 use crate::status::losses::Loss;
@@ -84,9 +83,9 @@ impl Feed {
         &self.parts.checkpoint.balanced_acks
     }
 
-    /// The backlog to save with the entry, unless the feed keeps up.
-    pub fn backlog(&self) -> Option<Backlog> {
-        self.parts.upstream.history.known_end.saved_beyond(self.parts.checkpoint.position())
+    /// What to save of the upstream log together with the entry.
+    pub fn saved_log(&self) -> SavedLog {
+        self.parts.upstream.history.saved_log(self.parts.checkpoint.position())
     }
 
     /// Returns the cause of the newest gap once, if the destination has lost those messages.
@@ -99,7 +98,7 @@ impl Feed {
     }
 
     pub fn is_retired(&self) -> bool {
-        self.parts.upstream.history.absence.is_retired
+        self.parts.upstream.history.topic().is_retired()
     }
 
     pub fn is_ended(&self) -> bool {
@@ -122,11 +121,9 @@ impl Feed {
     }
 
     /// Takes over what was saved together with the feed's entry.
-    pub fn restore(&mut self, acks: BalancedAcks, backlog: Option<Backlog>) {
+    pub fn restore(&mut self, acks: BalancedAcks, log: SavedLog) {
         self.parts.checkpoint.balanced_acks = acks;
-        if let Some(backlog) = backlog {
-            self.parts.upstream.history.known_end = KnownEnd::restored(backlog);
-        }
+        self.parts.upstream.history.restore(log);
     }
 
     /// When the feed must next check that the destination returns an acked message.
@@ -168,7 +165,7 @@ impl Feed {
         if !self.poller.later_tie.holds_records() {
             self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer.is_empty());
         }
-        self.save_backlog_end(ctx);
+        self.save_known_log(ctx);
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
@@ -184,11 +181,11 @@ impl Feed {
         }
     }
 
-    /// Requests a regular save for a new end of the backlog. A feed that drains has a last save.
-    fn save_backlog_end(&mut self, ctx: &mut Ctx<'_>) {
+    /// Requests a regular save for a new witness or backlog. A feed that drains has a last save.
+    fn save_known_log(&mut self, ctx: &mut Ctx<'_>) {
         let Some(position) = self.entry().map(|entry| entry.position) else { return };
-        let known_end = &mut self.parts.upstream.history.known_end;
-        if known_end.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
+        let history = &mut self.parts.upstream.history;
+        if history.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
             self.parts.checkpoint.mark_changed(ctx);
         }
     }
@@ -264,7 +261,7 @@ impl Feed {
         if parts.buffers.is_release_pending {
             return;
         }
-        let is_deleted = parts.upstream.history.absence.is_topic_deleted;
+        let is_deleted = parts.upstream.history.topic().is_deleted();
         let is_reported = self.resume.has_reported_copy(is_deleted);
         if is_reported && parts.checkpoint.settle_unacked_copies() {
             ctx.request_turn_at(Some(ctx.now.mono));
@@ -454,7 +451,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history.known_end.handle_resumed();
+        parts.upstream.history.handle_resumed();
         parts.destination.leader.end_resume();
         parts.destination.writer.restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
@@ -632,8 +629,8 @@ impl Feed {
             (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
                 poller.handle_poll(parts, ctx, polled)
             }
-            (Earliest, Ok(Reply::Polled(polled))) if poller.later_tie.is_anchor_poll_in_flight => {
-                poller.handle_anchor_reply(&mut parts.copy(), ctx, &polled)
+            (Earliest, Ok(Reply::Polled(polled))) if poller.is_probing() => {
+                poller.handle_probe_reply(parts, ctx, &polled)
             }
             (Earliest, Ok(Reply::Polled(polled))) => {
                 poller.handle_jump_query_reply(parts, ctx, &polled)
@@ -722,21 +719,16 @@ impl Feed {
     }
 
     pub fn handle_event(&mut self, event: MirrorEvent) {
-        let history = &mut self.parts.upstream.history;
+        self.parts.upstream.history.handle_event(&event, &self.parts.checkpoint);
         let findings = &mut self.control_findings;
         match event {
-            MirrorEvent::Recalled { start, stop } => {
-                let has_position = self.parts.checkpoint.entry_with_position().is_some();
-                history.set_fixed_start(start, has_position);
-                if matches!(stop, Some((StopCause::HistoryLost, _))) {
-                    history.known_end = KnownEnd::closed();
-                }
+            MirrorEvent::Recalled { stop, .. } => {
                 self.resume.unresolved_stop =
                     stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
             }
             MirrorEvent::SavedAcks(saved) => {
                 let entry = self.parts.checkpoint.state_entry();
-                self.restore(saved.of(entry), saved.backlog_of(entry));
+                self.restore(saved.of(entry), saved.log_of(entry));
             }
             MirrorEvent::DestinationPartitions(count) => {
                 self.parts.destination.partition_count = count
@@ -748,28 +740,20 @@ impl Feed {
                 findings.empty_topic_partition_count = Some(partitions)
             }
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
-            MirrorEvent::FollowsHistory => history.follow_changes(),
-            MirrorEvent::Renamed(created_at) => history.handle_renamed(created_at),
-            MirrorEvent::EndAfterRename { created_at, end } => {
-                history.handle_end_after_rename(created_at, end)
-            }
+            MirrorEvent::FollowsHistory
+            | MirrorEvent::Renamed(_)
+            | MirrorEvent::RenamedHere(_)
+            | MirrorEvent::EndAfterRename { .. }
+            | MirrorEvent::Discovered
+            | MirrorEvent::Retire => {}
             MirrorEvent::PartitionChanged => self.parts.upstream.reader.nudge(),
-            MirrorEvent::Discovered => history.absence.is_discovered = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => {
-                history.absence.is_topic_deleted = is_deleted;
-                history.absence.is_retired &= is_deleted;
-                history.absence.restart();
                 let ends_stop = is_deleted && self.parts.health.is_error();
                 if ends_stop || matches!(self.stage, FeedStage::BackingOff(_)) {
                     self.stage = FeedStage::Waiting;
                 }
             }
-            MirrorEvent::Retire => history.absence.is_retired = true,
-            MirrorEvent::Forget => {
-                // Status must not show a position that the next save leaves out.
-                history.absence.is_retired = true;
-                self.parts.checkpoint.forget();
-            }
+            MirrorEvent::Forget => self.parts.checkpoint.forget(),
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
                 self.poller.read_ahead.max_connections = connections;
@@ -871,6 +855,7 @@ impl Feed {
             | FeedStage::Closing(_)
             | FeedStage::Ended => {
                 self.resume.doubts_copy()
+                    || history.is_contradicted()
                     || history.new_copy_cause().is_some()
                     || history.has_other_log(&self.parts.checkpoint)
             }

@@ -1,43 +1,42 @@
-//! Decides whether the upstream partition is still the log that was copied, and applies
-//! `on_history_changed` when it is not.
+//! Shows a feed's lookups and polls to the judge of `ingest::log_identity`, and applies
+//! `on_history_changed` when the copied log has ended.
 //!
-//! A short log or an older topic may only mean that the node lags, and a different message that it
-//! has missed a purge. In a cluster the feed therefore waits, and reports what it sees, until a
-//! majority of the nodes supports that node.
-//!
-//! However a log ends, [`UpstreamHistory::close_account`] records its uncopied messages before the
-//! policy applies. The policy decides only what happens next.
+//! The [accounts](super::accounts) record the log's uncopied messages first. The policy decides
+//! only what happens next.
 
 use std::ops::ControlFlow::{Break, Continue};
-use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
 
-use super::absence::{MissingPart, UpstreamAbsence};
+use super::accounts::LogAccounts;
 use super::checkpoint::MirrorCheckpoint;
-use super::event::SavedStartOffset;
-use super::known_end::KnownEnd;
-use super::later_logs::LaterLogs;
+use super::event::{MirrorEvent, SavedStartOffset};
+use super::node::UpstreamNode;
 use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
-use crate::batch::TopicName;
-use crate::config::{MirrorPlan, OnHistoryChanged};
-use crate::iggy_wire::{MessageView, PartitionInfo, Polled, TopicInfo};
-use crate::ingest::evidence::{AgreedTopic, Evidence};
-use crate::ingest::history::is_from_deleted_topic;
+use super::topic::UpstreamTopic;
+use crate::batch::{Fingerprint, TopicName};
+use crate::config::OnHistoryChanged;
+use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, TopicInfo};
+use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint, is_from_deleted_topic};
+use crate::ingest::log_identity::{
+    Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
+};
 use crate::sabotage::UnitSabotage;
-use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
+use crate::statefile::balanced_acks::{SavedLog, short_fingerprint};
 use crate::statefile::control::StopCause;
-use crate::status::losses::LossKind;
+use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 use crate::status::reason::{self, Reason};
-use crate::status::{Condition, Status, condition};
-use crate::time::{Millis, Now, UnixMicros};
+use crate::time::{Millis, UnixMicros};
 
-/// How many renames a feed remembers while it cannot copy.
-const MAX_RENAMED_TOPICS: usize = 8;
+/// The source's `on_history_changed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Policy {
+    Fail,
+    Restart,
+    Follow,
+}
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,23 +47,16 @@ pub(crate) enum NewCopyCause {
     Refill,
 }
 
-/// How the log that a feed copies has ended.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum LogEnding {
-    /// Upstream no longer has the partition, which was known to end at this offset.
-    Deleted(u64),
-    /// Another topic has taken the name.
-    Replaced,
-    /// The topic is the same, but was purged or has lost copied messages in a crash.
-    Purged,
-}
-
 pub(crate) struct UpstreamHistory {
-    plan: Arc<MirrorPlan>,
-    pub topic: TopicName,
-    partition_id: u32,
-    /// The connection over which the feed reads upstream.
-    pub conn: ConnId,
+    node: UpstreamNode,
+    policy: Policy,
+    topic: UpstreamTopic,
+    /// The doubt whether the topic still has the copied log.
+    judge: Judge,
+    /// Its message counts only while the checkpoint has no last one.
+    witness: Witness,
+    is_witness_unsaved: bool,
+    accounts: LogAccounts,
     /// Set if the next resume must start a new copy.
     new_copy_cause: Option<NewCopyCause>,
     /// The start offset that the control thread chose and saved when it first saw this partition.
@@ -72,88 +64,599 @@ pub(crate) struct UpstreamHistory {
     fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
     tried_message_before_start: bool,
-    /// Whether the source has `on_history_changed = "follow"`.
-    follows_changes: bool,
-    /// The creation times of the latest topics that have left this name by a rename.
-    renamed_topics: Vec<u64>,
-    /// The creation time of the latest of them that was copied, and the backlog that it took along.
-    renamed_backlog: Option<(u64, Range<u64>)>,
-    /// The creation time of a renamed topic, and the partition's end under its new name.
-    end_after_rename: Option<(u64, u64)>,
     /// Whether the first message of the present log has been compared with the copy.
     is_start_checked: bool,
-    pub absence: UpstreamAbsence,
-    pub known_end: KnownEnd,
-    later_logs: LaterLogs,
+    /// The creation time of the latest topic that has come to this name from another one.
+    renamed_here: Option<u64>,
     /// Whether the log for which the feed has stopped has ended too, so that a resume may succeed.
     is_stop_outdated: bool,
-    /// Whether the copied topic had lost this partition when it was last seen.
-    was_partition_removed: bool,
-    /// Since when resumes have found another topic, and have waited for the news of a rename.
-    replaced_since: Option<Millis>,
-    /// Whether the end that the reader knows no longer counts as a backlog.
-    has_dropped_backlog: bool,
-    /// The topic's creation time at the latest lookup, in microseconds.
-    topic_created_at: u64,
-    /// The partition as the latest lookup has shown it.
-    partition: Option<PartitionInfo>,
-    /// Whether retention can have removed messages, according to the latest lookup.
-    retention_may_have_removed: bool,
-    /// Since when the log is shorter than what was copied.
-    log_too_short_since: Option<Millis>,
-    /// Since when lookups show a topic that was created earlier than the one seen before.
-    older_topic_seen_since: Option<Millis>,
+    /// Since when the log returns none of the messages that it counts.
+    withheld_since: Option<Millis>,
 }
 
 impl UpstreamHistory {
     pub fn new(spec: &FeedSpec, conn: ConnId) -> UpstreamHistory {
+        let topic = spec.plan.topics[spec.topic].upstream.clone();
         UpstreamHistory {
-            plan: spec.plan.clone(),
-            topic: spec.plan.topics[spec.topic].upstream.clone(),
-            partition_id: spec.partition,
-            conn,
+            node: UpstreamNode { plan: spec.plan.clone(), topic, conn },
+            policy: match spec.plan.on_history_changed {
+                OnHistoryChanged::Fail => Policy::Fail,
+                OnHistoryChanged::Restart => Policy::Restart,
+            },
+            topic: UpstreamTopic::new(spec),
+            judge: Judge::default(),
+            witness: Witness::default(),
+            is_witness_unsaved: false,
+            accounts: LogAccounts::default(),
             new_copy_cause: None,
             fixed_start: None,
             tried_message_before_start: false,
-            follows_changes: false,
-            renamed_topics: Vec::new(),
-            renamed_backlog: None,
-            end_after_rename: None,
             is_start_checked: false,
-            absence: UpstreamAbsence::new(spec.plan.reset_grace, spec.plan.discovery_interval),
-            known_end: KnownEnd::default(),
-            later_logs: LaterLogs::default(),
+            renamed_here: None,
             is_stop_outdated: false,
-            was_partition_removed: false,
-            replaced_since: None,
-            has_dropped_backlog: false,
-            topic_created_at: spec.upstream_created_at,
-            partition: None,
-            retention_may_have_removed: true,
-            log_too_short_since: None,
-            older_topic_seen_since: None,
+            withheld_since: None,
         }
     }
 
-    pub fn topic_created_at(&self) -> u64 {
-        self.topic_created_at
+    pub fn node(&self) -> &UpstreamNode {
+        &self.node
     }
 
-    pub fn retention_may_have_removed(&self) -> bool {
-        self.retention_may_have_removed
+    pub fn topic(&self) -> &UpstreamTopic {
+        &self.topic
+    }
+
+    pub fn accounts(&self) -> &LogAccounts {
+        &self.accounts
+    }
+
+    /// Moves the feed to `conn`, and returns the connection that it leaves.
+    pub fn replace_conn(&mut self, conn: ConnId) -> ConnId {
+        std::mem::replace(&mut self.node.conn, conn)
+    }
+
+    pub fn topic_created_at(&self) -> u64 {
+        self.topic.created_at()
+    }
+
+    pub fn message_count(&self) -> u64 {
+        self.topic.row().map_or(0, |row| row.messages_count)
+    }
+
+    /// The partition's end offset according to the latest lookup.
+    pub fn looked_up_end(&self) -> u64 {
+        self.topic.row().map_or(0, |row| row.end())
     }
 
     pub fn follows_changes(&self) -> bool {
-        self.follows_changes
+        self.policy == Policy::Follow
     }
 
-    /// Selects the policy `follow`, which lasts as long as the feed.
-    pub fn follow_changes(&mut self) {
-        self.follows_changes = true;
+    /// Takes those events of the control thread that concern the upstream topic.
+    pub fn handle_event(&mut self, event: &MirrorEvent, checkpoint: &MirrorCheckpoint) {
+        match *event {
+            MirrorEvent::Recalled { start, ref stop } => {
+                self.fixed_start = start.filter(|_| checkpoint.entry_with_position().is_none());
+                if matches!(stop, Some((StopCause::HistoryLost, _))) {
+                    self.accounts.restore_closed();
+                }
+            }
+            MirrorEvent::FollowsHistory => self.policy = Policy::Follow,
+            MirrorEvent::Renamed(created_at) => self.accounts.handle_renamed(created_at),
+            MirrorEvent::RenamedHere(created_at) => {
+                self.renamed_here = Some(created_at);
+                self.is_stop_outdated |= self.topic.older_topic_since().is_some();
+            }
+            MirrorEvent::EndAfterRename { created_at, end } => {
+                self.accounts.handle_end_after_rename(created_at, end)
+            }
+            MirrorEvent::Discovered => self.topic.handle_discovered(),
+            MirrorEvent::UpstreamDeleted(is_deleted) => self.topic.handle_deleted(is_deleted),
+            // Status must not show a position that the next save leaves out.
+            MirrorEvent::Retire | MirrorEvent::Forget => self.topic.retire(),
+            _ => {}
+        }
+    }
+
+    /// Takes over what was saved together with the feed's entry.
+    pub fn restore(&mut self, saved: SavedLog) {
+        self.witness = saved.witness;
+        saved.backlog_end.into_iter().for_each(|end| self.accounts.restore(end));
+    }
+
+    /// What to save together with `position`.
+    pub fn saved_log(&self, position: u64) -> SavedLog {
+        let backlog_end = self.accounts.known_end().saved_beyond(position);
+        SavedLog { backlog_end, witness: self.witness }
+    }
+
+    /// Returns whether [`UpstreamHistory::saved_log`] has changed enough to be saved by itself.
+    pub fn update_saved(&mut self, now: Millis, position: u64, is_stopping: bool) -> bool {
+        std::mem::take(&mut self.is_witness_unsaved)
+            | self.accounts.update_saved(now, position, is_stopping)
+    }
+
+    /// The log that `checkpoint` has a position in.
+    pub fn known_log(&self, checkpoint: &MirrorCheckpoint) -> KnownLog {
+        let entry = checkpoint.state_entry();
+        let last = entry.last.map(|it| known_message(it.offset, &it.fingerprint));
+        KnownLog {
+            topic_created_at: entry.upstream_created_at,
+            partition: entry.partition,
+            partition_created_at: None,
+            end: entry.position,
+            witness: Witness { message: last.or(self.witness.message), ..self.witness },
+        }
+    }
+
+    /// Whether the log is known to have no message below `offset`.
+    pub fn begins_at(&self, offset: u64) -> bool {
+        offset > 0 && self.witness.start == offset
+    }
+
+    /// Records that the cluster has no message below `start`.
+    pub fn handle_log_start(&mut self, start: u64) {
+        self.is_witness_unsaved |= std::mem::replace(&mut self.witness.start, start) != start;
+    }
+
+    /// Keeps a message of the log as the witness, unless the feed has copied one that serves.
+    pub fn adopt_witness(&mut self, checkpoint: &MirrorCheckpoint, message: Option<ShownMessage>) {
+        let Some(message) = message else { return };
+        self.witness.handle_append_time(message.append_time());
+        if checkpoint.state_entry().last.is_none() {
+            let identity = Some(message.identity());
+            self.is_witness_unsaved |=
+                std::mem::replace(&mut self.witness.message, identity) != identity;
+            self.accounts.confirm_by_first_message();
+        }
+    }
+
+    /// Takes the `end` that has come with messages of the copied log, and the time of the last one.
+    pub fn handle_read(&mut self, end: u64, appended: Option<AppendTime>) {
+        self.accounts.confirm_by_read(end);
+        appended.into_iter().for_each(|time| self.witness.handle_append_time(time));
+    }
+
+    /// Ends any doubt about the copied log, because a reply has continued it.
+    pub fn handle_same_log(&mut self, checkpoint: &MirrorCheckpoint) {
+        self.withheld_since = None;
+        // Every log continues from offset 0.
+        if checkpoint.position() > 0 || !self.accounts.known_end().has_shrunk() {
+            self.judge.clear();
+        }
+    }
+
+    /// Returns the verdict on a poll of the log that is `known`.
+    pub fn judge_poll(&mut self, ctx: &Ctx<'_>, known: &KnownLog, shown: ShownLog) -> Verdict {
+        let by = self.node.observer(ctx.conns);
+        let verdict = self.judge.observe(known, &Observation::Poll(shown), &by, ctx.now.mono);
+        let is_below_start = shown.first.is_some_and(|first| first.offset < self.witness.start);
+        if verdict == Verdict::Continue && is_below_start {
+            // This node has kept what the others have trimmed, so its message serves instead.
+            self.witness.message = shown.first.map(ShownMessage::identity);
+            self.handle_log_start(0);
+        }
+        verdict
+    }
+
+    /// Takes the poll of the witness for a feed that does not copy. A reply without that message
+    /// proves nothing, because retention may have removed it.
+    pub fn handle_idle_poll(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        conns: &Conns,
+        shown: ShownLog,
+        now: Millis,
+    ) {
+        let known = self.known_log(checkpoint);
+        let by = self.node.observer(conns);
+        let verdict = self.judge.observe(&known, &Observation::Poll(shown), &by, now);
+        let is_anchor = checkpoint.state_entry().last.is_some()
+            && shown.first.map(ShownMessage::identity) == known.witness.message;
+        match verdict.likely_ending() {
+            Some(_) if known.end == 0 => {
+                self.end_log_at_zero(shown.end);
+                self.adopt_witness(checkpoint, shown.first);
+            }
+            Some(Ending::Rewritten(_)) => self.accounts.handle_other_log(shown.end),
+            _ if verdict != Verdict::Continue => {}
+            _ if is_anchor => self.accounts.confirm_by_read(shown.end),
+            _ if checkpoint.state_entry().last.is_none() => {
+                self.adopt_witness(checkpoint, shown.first)
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes a lookup that was made to keep the lag of a feed current while it does not poll.
+    pub fn handle_idle_lookup(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        conns: &Conns,
+        info: Option<&TopicInfo>,
+        now: Millis,
+    ) {
+        if self.topic.is_deleted() {
+            return;
+        }
+        self.is_stop_outdated |= info.is_none();
+        let Some(info) = info else { return };
+        let was_older = self.topic.older_topic_since().is_some();
+        let by = self.node.observer(conns);
+        let is_believed = if info.partition(checkpoint.state_entry().partition).is_some() {
+            !matches!(self.topic.judge(Some(info), &by, now), Verdict::Doubted(_))
+        } else {
+            info.created_at >= self.topic.created_at() || !by.may_lag
+        };
+        if is_believed && !self.is_foreign_topic(checkpoint, info.created_at) {
+            self.is_stop_outdated |= was_older;
+            self.accept_lookup(checkpoint, conns, info, now);
+        }
+    }
+
+    /// Takes the end offset from such a lookup of the copied topic. Returns whether it has risen.
+    pub fn handle_idle_end(&mut self, end: u64) -> bool {
+        self.accounts.confirm_by_lookup(end)
+    }
+
+    pub fn handle_lookup_sent(&mut self, now: Millis) {
+        self.topic.handle_lookup_sent(now);
+    }
+
+    /// Checks that a lookup shows the upstream partition that the position belongs to.
+    pub fn check_lookup(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        self.check_creation_time(checkpoint, ctx, info)?;
+        self.is_stop_outdated |= info.is_none();
+        let saved = checkpoint.state_entry().upstream_created_at;
+        let other = info.map(|info| info.created_at).filter(|seen| *seen != saved);
+        if other.is_some() {
+            self.accounts.close_replaced(checkpoint, ctx, &self.topic)?;
+        }
+        let is_continued =
+            checkpoint.entry_with_position().is_some() && self.new_copy_cause.is_none();
+        if let Some(seen) = other.filter(|_| is_continued && self.followed_removal_at().is_none()) {
+            let detail = format!(
+                "upstream topic {} was created at {}, the saved position belongs to the one \
+                 created at {}",
+                self.node.topic,
+                UnixMicros(seen),
+                UnixMicros(saved)
+            );
+            self.apply_policy(checkpoint, reason::HISTORY_CHANGED, detail, None)?;
+            // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
+            return Break(FeedTransition::ResumeAgain);
+        }
+        let row = self.require_partition(info, checkpoint.state_entry().partition)?;
+        if other.is_none() && !self.accounts.known_end().has_log_ended() {
+            self.accounts.handle_row(&row, &self.node.observer(ctx.conns));
+            self.accounts.reopen(checkpoint, &self.topic);
+        }
+        let is_added_again =
+            checkpoint.deleted_backlog().is_some_and(|gap| gap.found_at < row.created_at);
+        if is_added_again && self.follows_changes() && is_continued {
+            // A comparison would not show this if nothing was copied.
+            let detail = "the upstream partition was removed and added again".to_owned();
+            self.apply_loss_policy(checkpoint, detail)?;
+            return Break(FeedTransition::ResumeAgain);
+        }
+        Continue(())
+    }
+
+    /// Accepts the topic of a lookup as the one that has the name, or makes the feed wait or stop.
+    fn check_creation_time(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        let verdict = self.topic.judge(info, &self.node.observer(ctx.conns), ctx.now.mono);
+        let Some(info) = info else { return Continue(()) };
+        let name = &self.node.topic;
+        if checkpoint.entry_with_position().is_some_and(|it| it.is_reversed(info.created_at)) {
+            return fail(reason::REVERSED, describe_reversed(name));
+        }
+        let older =
+            || describe_older_topic("upstream", name, info.created_at, self.topic.created_at());
+        let since = self.topic.older_topic_since();
+        if let (Some(since), Verdict::Doubted(_)) = (since, verdict) {
+            return self.node.await_majority(ctx, since, older());
+        } else if self.is_foreign_topic(checkpoint, info.created_at) {
+            let detail = format!("{}, and it was never listed under another name", older());
+            return match since.is_some_and(|it| ctx.now.mono.since(it) < self.topic.rename_delay())
+            {
+                true => report_and_recheck(reason::WAITING_UPSTREAM, detail),
+                false => fail(reason::OLDER_UPSTREAM_TOPIC, detail),
+            };
+        }
+        self.topic.note_retention(info, ctx.now.wall);
+        self.accept_lookup(checkpoint, ctx.conns, info, ctx.now.mono);
+        Continue(())
+    }
+
+    /// Whether the policy `follow` must keep away from the topic that was created at that time. A
+    /// recreated topic is newer than the copied one, and a renamed one was listed before. Any other
+    /// belongs to another cluster or to a backup.
+    fn is_foreign_topic(&self, checkpoint: &MirrorCheckpoint, created_at: u64) -> bool {
+        self.follows_changes()
+            && checkpoint
+                .entry_with_position()
+                .is_some_and(|it| created_at < it.upstream_created_at)
+            && ![self.renamed_here, Some(self.topic.created_at())].contains(&Some(created_at))
+            && !UnitSabotage::OlderTopicFollowed.is_on()
+    }
+
+    fn accept_lookup(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        conns: &Conns,
+        info: &TopicInfo,
+        now: Millis,
+    ) {
+        let by = self.node.observer(conns);
+        self.topic.accept(info, &by, now);
+        let known = self.known_backlog(checkpoint);
+        match info.created_at == known.topic_created_at && info.partition(known.partition).is_some()
+        {
+            true => _ = self.judge.observe(&known, &Observation::Lookup(Some(info)), &by, now),
+            false => self.judge.clear(),
+        }
+        let has_ended = self.accounts.handle_lookup(checkpoint, info, &by, now);
+        self.is_stop_outdated |= has_ended && self.follows_changes();
+    }
+
+    /// The log against which lookups are judged. Only a poll may end a log that has a position,
+    /// because counts can trail. At position 0 no poll can be too short, so the backlog counts.
+    fn known_backlog(&self, checkpoint: &MirrorCheckpoint) -> KnownLog {
+        let known = self.known_log(checkpoint);
+        match checkpoint.entry_with_position() {
+            Some(entry) if entry.position > 0 => KnownLog { end: 0, ..known },
+            Some(_) => KnownLog { end: self.accounts.known_end().highest(), ..known },
+            None => KnownLog { topic_created_at: self.topic.created_at(), ..known },
+        }
+    }
+
+    /// Returns the partition of a lookup. The feed waits if it does not exist.
+    fn require_partition(&self, info: Option<&TopicInfo>, partition: u32) -> Flow<PartitionInfo> {
+        if let Some(row) = info.and_then(|info| info.partition(partition)) {
+            return Continue(*row);
+        }
+        let detail = format!("upstream {} has no partition {partition}", self.node.topic);
+        let is_removed = info.is_some_and(|info| info.partitions_count <= partition);
+        match info {
+            None if self.topic.is_discovered() => Break(FeedTransition::AwaitTopic(detail)),
+            None => retry_later(reason::TOPIC_GONE, detail),
+            _ if is_removed && self.follows_changes() => Break(FeedTransition::AwaitTopic(detail)),
+            _ if is_removed => retry_later(reason::PARTITION_REMOVED, detail),
+            _ => retry_later(reason::WAITING_UPSTREAM, detail),
+        }
+    }
+
+    /// Makes the feed wait if its poll may have been answered from a deleted topic. That is ruled
+    /// out once a lookup counts a message, because the server refuses sends until it has removed
+    /// the old partition. The check is skipped in a 0.10 cluster, whose counts can lag.
+    pub fn reject_reply_of_deleted_topic(&mut self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
+        let row = self.topic.row().filter(|_| !ctx.conns.may_topic_counts_lag(self.node.conn));
+        let Some(row) = row else { return Continue(()) };
+        if is_from_deleted_topic(polled, &row) {
+            let name = &self.node.topic;
+            let detail = format!("upstream {name} answers with a log that is not its own");
+            return report_and_recheck(reason::UPSTREAM_REMOVING, detail);
+        }
+        // The first message has probably arrived just now, and the next lookup will count it.
+        if row.end() == 0 && polled.count > 0 && self.is_short_within_grace(ctx.now.mono) {
+            return Break(FeedTransition::Recheck);
+        }
+        Continue(())
+    }
+
+    /// Records that the log returns none of the messages that it counts, as when its server is
+    /// starting. Returns whether `reset_grace` has not passed yet.
+    pub fn is_short_within_grace(&mut self, now: Millis) -> bool {
+        now.since(*self.withheld_since.get_or_insert(now)) < self.node.plan.reset_grace
+    }
+
+    /// Records that a comparison has found no difference. With `has_match`, it has found upstream's
+    /// messages, so the log is the copied one.
+    pub fn handle_equal_logs(&mut self, checkpoint: &mut MirrorCheckpoint, has_match: bool) {
+        self.withheld_since = None;
+        if has_match {
+            self.judge.clear();
+            self.accounts.reopen(checkpoint, &self.topic);
+        }
+    }
+
+    /// Restarts the grace periods, because the feed could not see upstream for a while.
+    pub fn restart_grace_periods(&mut self) {
+        self.withheld_since = None;
+        self.judge.clear();
+        self.topic.handle_outage();
+        self.accounts.handle_outage();
+    }
+
+    /// Whether upstream has shown another log than the one that `checkpoint` has a position in.
+    pub fn has_other_log(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        self.accounts.known_end().has_log_ended() || self.is_replaced(checkpoint)
+    }
+
+    /// Whether a reply has shown messages or a topic that the copied log cannot have.
+    pub fn is_contradicted(&self) -> bool {
+        matches!(self.judge.finding(), Some((Ending::Rewritten(_), _)))
+            || self.topic.older_topic_since().is_some()
+    }
+
+    /// Whether another topic has taken the name of the one that `checkpoint` has a position in.
+    pub fn is_replaced(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint.is_in_other_topic(self.topic.created_at())
+    }
+
+    /// Whether the partition counts as deleted.
+    pub fn is_deleted(&self, ctx: &Ctx<'_>) -> bool {
+        self.topic.is_gone(&self.node.observer(ctx.conns), ctx.now.mono)
+    }
+
+    /// Under the policy `follow`, returns when a lookup has last shown the partition as removed.
+    pub fn followed_removal_at(&self) -> Option<Millis> {
+        self.topic.partition_missing_at().filter(|_| self.follows_changes())
+    }
+
+    /// The time up to which upstream has had no such partition, and so no new message.
+    pub fn absent_at(&self, partition: u32, clusters: &KnownClusters) -> Option<Millis> {
+        let before_outage = self.topic.removal_confirmed_at().filter(|_| self.follows_changes());
+        let at = self.topic.absent_at().or(self.followed_removal_at()).or(before_outage)?;
+        self.node.evidence(clusters).date_absence(&self.node.topic, partition, at)
+    }
+
+    /// Records that the feed reads upstream's present log.
+    pub fn handle_copying(&mut self, checkpoint: &MirrorCheckpoint, ctx: &Ctx<'_>) {
+        self.is_stop_outdated = false;
+        self.accounts.handle_copying(ctx.now.mono, self.topic.created_at());
+        // An emptied log has no message that could be the witness, whoever has set the position.
+        let position = checkpoint.position();
+        if self.witness.start < position
+            && self.topic.is_emptied_up_to(position)
+            && self.node.observer(ctx.conns).confirms_start(&self.known_log(checkpoint), position)
+        {
+            self.handle_log_start(position);
+        }
+    }
+
+    /// Closes the accounts of the logs whose end no poll shows. `backlog_end` is given unless the
+    /// feed copies. Returns whether the reader must forget the end that it knows.
+    pub fn close_ended_accounts(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        backlog_end: Option<u64>,
+        is_resuming: bool,
+    ) -> bool {
+        if backlog_end > Some(checkpoint.position()) && self.accounts.is_renamed(checkpoint) {
+            self.accounts.hand_over_backlog(checkpoint);
+            checkpoint.mark_changed(ctx);
+        }
+        let has_dropped_backlog = self.accounts.take_dropped_backlog();
+        // A lookup that is in flight may yet show the partition.
+        if let Some(end) = backlog_end.filter(|_| !ctx.draining && !is_resuming)
+            && self.is_deleted(ctx)
+        {
+            let end = if has_dropped_backlog { 0 } else { end };
+            self.accounts.close_absent(checkpoint, ctx, &self.topic, end);
+        }
+        if checkpoint.position() == 0 && self.accounts.known_end().has_shrunk() {
+            let known = self.known_backlog(checkpoint);
+            let verdict = self.judge.verdict(&known, &self.node.observer(ctx.conns), ctx.now.mono);
+            if verdict.likely_ending().is_some() {
+                self.end_log_at_zero(self.looked_up_end());
+            }
+        }
+        self.accounts.report_losses(checkpoint, ctx, &self.topic);
+        has_dropped_backlog
+    }
+
+    /// Whether the feed needs a turn, to report a loss or to end a stop.
+    pub fn may_have_ended(&self) -> bool {
+        self.is_stop_outdated
+            || self.accounts.has_unreported_losses()
+            || self.accounts.known_end().has_shrunk()
+    }
+
+    /// Forgets the known end, because nothing up to it is left to be copied under this name.
+    pub fn drop_backlog(&mut self) {
+        self.accounts.drop_backlog();
+        self.witness = Witness::default();
+    }
+
+    pub fn is_stop_outdated(&self) -> bool {
+        self.is_stop_outdated
+    }
+
+    /// Records that the feed has stopped for the log that upstream has now.
+    pub fn handle_stop(&mut self) {
+        self.is_stop_outdated = false;
+        self.judge.clear();
+    }
+
+    /// Records that a resume has found the copied log, or has begun to copy another.
+    pub fn handle_resumed(&mut self) {
+        self.accounts.handle_resumed();
+    }
+
+    /// Handles the verdict that the topic has another log now, or has lost messages that were
+    /// copied. `detail` says what was seen.
+    pub fn end_log<T>(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+    ) -> Flow<T> {
+        if checkpoint.position() == 0 {
+            self.end_log_at_zero(self.looked_up_end());
+            return Break(FeedTransition::ResumeAgain);
+        }
+        self.judge.clear();
+        let detail = format!(
+            "{detail}; upstream topic {} is still the one created at {}: it lost messages that \
+             were copied, in a crash or a purge",
+            self.node.topic,
+            UnixMicros(checkpoint.state_entry().upstream_created_at)
+        );
+        self.accounts.close_purged(checkpoint, ctx, &self.topic);
+        self.apply_loss_policy(checkpoint, detail)?;
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    /// No policy applies to a log that ends while the position is 0, because the copy of the next
+    /// log begins at the same position.
+    fn end_log_at_zero(&mut self, next_end: u64) {
+        self.accounts.close_purged_at_zero(next_end);
+        self.judge.clear();
+        self.witness = Witness::default();
+        self.is_start_checked = false;
+    }
+
+    /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
+    pub fn apply_loss_policy(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
+        self.apply_policy(checkpoint, reason::HISTORY_LOST, detail, Some(StopCause::HistoryLost))
+    }
+
+    /// Applies `on_history_changed`: stops the feed, or makes the next resume start a new copy.
+    fn apply_policy(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        reason: Reason,
+        detail: String,
+        cause: Option<StopCause>,
+    ) -> Flow {
+        if self.policy == Policy::Fail {
+            return Break(FeedTransition::Fail { reason, detail, cause });
+        }
+        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
+        checkpoint.record_epoch_cause(detail);
+        Continue(())
+    }
+
+    /// Stops the feed, because the policy `follow` could copy messages twice.
+    pub fn refuse_change<T>(&mut self, checkpoint: &MirrorCheckpoint, why: &str) -> Flow<T> {
+        self.new_copy_cause = None;
+        let (change, cause) = match self.is_replaced(checkpoint) {
+            true => ("is another topic than the one that was copied", None),
+            false => ("has lost messages that were copied", Some(StopCause::HistoryLost)),
+        };
+        let detail = format!("upstream {} {change}, and {why}", self.node.topic);
+        Break(FeedTransition::Fail { reason: reason::HISTORY_FORKED, detail, cause })
     }
 
     pub fn new_copy_cause(&self) -> Option<NewCopyCause> {
         self.new_copy_cause
+    }
+
+    /// Whether the policy `follow` is about to copy another log.
+    pub fn is_following_change(&self) -> bool {
+        self.follows_changes() && self.new_copy_cause == Some(NewCopyCause::HistoryChanged)
     }
 
     /// Whether the next resume copies everything again, because the destination was lost.
@@ -173,10 +676,17 @@ impl UpstreamHistory {
     }
 
     /// Records that a new copy begins, and returns whether it refills the copy of the same log.
-    pub fn begin_new_copy(&mut self, checkpoint: &MirrorCheckpoint) -> bool {
+    /// With `is_begun`, the feed has a position in the log already.
+    pub fn begin_new_copy(&mut self, checkpoint: &MirrorCheckpoint, is_begun: bool) -> bool {
         let is_refill = self.needs_refill() && !self.is_replaced(checkpoint);
+        if !is_refill && !is_begun {
+            self.accounts.handle_new_copy();
+        }
         self.new_copy_cause = None;
         self.is_start_checked |= is_refill;
+        self.withheld_since = None;
+        self.judge.clear();
+        self.witness = Witness::default();
         is_refill
     }
 
@@ -186,13 +696,31 @@ impl UpstreamHistory {
         self.is_start_checked = has_message;
     }
 
-    pub fn fixed_start(&self) -> Option<SavedStartOffset> {
-        self.fixed_start
+    /// Checks the first messages of a log that follows an old copy, before they are sent.
+    ///
+    /// No anchor ties them to the new log, so a node that the majority does not support may have
+    /// returned the old one. The policy `follow` also checks a log that was empty when its copy
+    /// began, because another mirror may be refilling it with the old messages.
+    pub fn check_start(&mut self, checkpoint: &MirrorCheckpoint, ctx: &mut Ctx<'_>) -> Flow {
+        let follows_old_copy = checkpoint.state_entry().epoch > 0
+            && checkpoint.position() == 0
+            && checkpoint.expected_destination_end() > Some(0);
+        if follows_old_copy && self.node.observer(ctx.conns).is_left_behind() {
+            let detail = "the copy of a new upstream log has not begun".to_owned();
+            return self.node.await_majority(ctx, ctx.now.mono, detail);
+        }
+        let is_checked =
+            !self.follows_changes() || std::mem::replace(&mut self.is_start_checked, true);
+        if is_checked || !follows_old_copy {
+            return Continue(());
+        }
+        ctx.request_turn_at(Some(ctx.now.mono));
+        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
+        Break(FeedTransition::ResumeAgain)
     }
 
-    /// Takes the start that the control thread has chosen, unless the feed has a position.
-    pub fn set_fixed_start(&mut self, start: Option<SavedStartOffset>, has_position: bool) {
-        self.fixed_start = start.filter(|_| !has_position);
+    pub fn fixed_start(&self) -> Option<SavedStartOffset> {
+        self.fixed_start
     }
 
     pub fn take_fixed_start(&mut self) -> Option<SavedStartOffset> {
@@ -208,611 +736,29 @@ impl UpstreamHistory {
     pub fn retry_message_before_start(&mut self) {
         self.tried_message_before_start = false;
     }
-
-    pub fn is_stop_outdated(&self) -> bool {
-        self.is_stop_outdated
-    }
-
-    /// Records that the feed has stopped for the log that upstream has now.
-    pub fn handle_stop(&mut self) {
-        self.is_stop_outdated = false;
-    }
-
-    /// Whether the backlog was dropped since the last call. The reader must then forget its end.
-    pub fn take_dropped_backlog(&mut self) -> bool {
-        std::mem::take(&mut self.has_dropped_backlog)
-    }
-
-    /// Records where the partition of a renamed topic ends under its new name.
-    pub fn handle_end_after_rename(&mut self, created_at: u64, end: u64) {
-        self.end_after_rename = Some((created_at, end));
-    }
-
-    pub fn message_count(&self) -> u64 {
-        self.partition.map_or(0, |row| row.messages_count)
-    }
-
-    /// The partition's end offset according to the latest lookup.
-    pub fn looked_up_end(&self) -> u64 {
-        self.partition.map_or(0, |row| row.end())
-    }
-
-    /// Records that another topic has taken the name, as seen while the feed does not poll.
-    pub fn handle_other_topic(&mut self, created_at: u64) {
-        self.topic_created_at = created_at;
-    }
-
-    pub fn handle_renamed(&mut self, created_at: u64) {
-        self.renamed_topics.retain(|known| *known != created_at);
-        self.renamed_topics.insert(0, created_at);
-        self.end_after_rename = None;
-        self.renamed_topics.truncate(MAX_RENAMED_TOPICS);
-    }
-
-    /// Whether the latest lookup has shown a partition that ends at `end` and has no message left.
-    pub fn is_emptied_up_to(&self, end: u64) -> bool {
-        self.partition.is_some_and(|row| row.messages_count == 0 && row.end() == end)
-    }
-
-    /// Whether upstream has shown another log than the one that `checkpoint` has a position in.
-    pub fn has_other_log(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        self.known_end.has_log_ended() || self.is_replaced(checkpoint)
-    }
-
-    /// Whether another topic has taken the name of the one that `checkpoint` has a position in.
-    pub fn is_replaced(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        checkpoint
-            .entry_with_position()
-            .is_some_and(|it| it.upstream_created_at != self.topic_created_at)
-    }
-
-    /// Whether the copied log lives on under another name.
-    pub fn is_renamed(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        let has_ended = self.known_end.has_log_ended()
-            || self.known_end.has_shrunk()
-            || self.was_partition_removed;
-        !has_ended && self.renamed_topics.contains(&checkpoint.state_entry().upstream_created_at)
-    }
-
-    /// Whether the policy `follow` is about to copy another log.
-    pub fn is_following_change(&self) -> bool {
-        self.follows_changes && self.new_copy_cause == Some(NewCopyCause::HistoryChanged)
-    }
-
-    /// Under the policy `follow`, returns when a lookup has last shown the partition as removed.
-    pub fn followed_removal_at(&self) -> Option<Millis> {
-        self.absence.partition_missing_at().filter(|_| self.follows_changes)
-    }
-
-    pub fn may_have_ended(&self) -> bool {
-        self.is_stop_outdated || self.later_logs.has_ended_logs()
-    }
-
-    /// Enters a lookup into the accounts. Its topic must not be an outdated one of a lagging node.
-    pub fn account_for_lookup(
-        &mut self,
-        now: Millis,
-        conns: &Conns,
-        checkpoint: &MirrorCheckpoint,
-        info: Option<&TopicInfo>,
-    ) {
-        self.is_stop_outdated |= info.is_none();
-        let missing = MissingPart::of(info, self.partition_id);
-        let info = info.filter(|_| missing != Some(MissingPart::Description));
-        let Some((info, entry)) = info.zip(checkpoint.entry_with_position()) else { return };
-        self.renamed_topics.retain(|created_at| *created_at != info.created_at);
-        let row = info.partition(self.partition_id);
-        let is_same_topic = info.created_at == entry.upstream_created_at;
-        if is_same_topic {
-            self.was_partition_removed = row.is_none();
-        }
-        // A new connection learns the cluster's nodes only when a feed resumes, and no feed can
-        // resume while the destination is down. Until then, the last known answer applies.
-        let is_one_node = match conns.nodes(self.conn) {
-            Some(nodes) => !nodes.are_several(),
-            None => !conns.clusters.has_several_nodes(&self.plan.from.key),
-        };
-        let is_short =
-            self.known_end.has_shrunk() || row.is_none_or(|row| row.end() < entry.position);
-        let seems_purged = is_one_node && is_short && checkpoint.has_copied_messages();
-        if is_same_topic && !seems_purged && !self.known_end.has_log_ended() {
-            self.later_logs.handle_copied_log(now, info.created_at);
-        } else if !entry.is_reversed(info.created_at) {
-            let may_counts_lag = conns.may_topic_counts_lag(self.conn);
-            let has_ended =
-                self.later_logs.handle_lookup(now, info.created_at, row, may_counts_lag);
-            self.is_stop_outdated |= has_ended && self.follows_changes;
-        }
-    }
-
-    /// Records that the feed reads upstream's present log.
-    pub fn handle_copying(&mut self, now: Millis) {
-        self.is_stop_outdated = false;
-        self.replaced_since = None;
-        self.later_logs.handle_copied_log(now, self.topic_created_at);
-    }
-
-    /// How long discovery may take to report that a topic which has left its name was renamed.
-    fn rename_delay(&self) -> Duration {
-        let may_hear = self.absence.is_discovered && !self.absence.is_topic_deleted;
-        if may_hear { 2 * self.plan.discovery_interval } else { Duration::ZERO }
-    }
-
-    fn has_open_account(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        checkpoint.entry_with_position().is_some_and(|it| it.position < self.known_end.highest())
-            && checkpoint.deleted_backlog().is_none()
-    }
-
-    /// Whether the account must stay open, because a part of its backlog may have been copied.
-    pub fn awaits_count_of_copies(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        checkpoint.may_have_unacked_copies() && self.has_open_account(checkpoint)
-    }
-
-    /// Forgets the known end, because nothing up to it is left to be copied under this name.
-    pub fn drop_backlog(&mut self) {
-        self.known_end = KnownEnd::default();
-        self.has_dropped_backlog = true;
-    }
-
-    /// Leaves the backlog of a renamed topic to the feed of its new name.
-    pub fn hand_over_backlog(&mut self, checkpoint: &MirrorCheckpoint) {
-        if self.has_open_account(checkpoint) {
-            let backlog = checkpoint.position()..self.known_end.highest();
-            self.renamed_backlog = Some((checkpoint.state_entry().upstream_created_at, backlog));
-        }
-        self.drop_backlog();
-    }
-
-    /// Reports that backlog if its log had ended before it was seen under the new name.
-    pub fn report_failed_handover(&mut self, checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>) {
-        if let Some((created_at, end)) = self.end_after_rename
-            && let Some((_, backlog)) = self.renamed_backlog.take_if(|it| it.0 == created_at)
-            && end < backlog.end
-        {
-            suspect_purge(checkpoint, ctx, backlog.end - backlog.start);
-        }
-    }
-
-    /// Checks the first messages of a log that follows an old copy, before they are sent.
-    ///
-    /// No anchor ties them to the new log, so a node that the majority does not support may have
-    /// returned the old one. The policy `follow` also checks a log that was empty when its copy
-    /// began, because another mirror may be refilling it with the old messages.
-    pub fn check_start(&mut self, checkpoint: &MirrorCheckpoint, ctx: &mut Ctx<'_>) -> Flow {
-        let follows_old_copy = checkpoint.state_entry().epoch > 0
-            && checkpoint.position() == 0
-            && checkpoint.expected_destination_end() > Some(0);
-        if follows_old_copy && self.may_node_keep_old_log(ctx) {
-            let detail = "the copy of a new upstream log has not begun".to_owned();
-            let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail);
-            return retry_later(reason, detail);
-        }
-        let is_checked =
-            !self.follows_changes || std::mem::replace(&mut self.is_start_checked, true);
-        if is_checked || !follows_old_copy {
-            return Continue(());
-        }
-        ctx.request_turn_at(Some(ctx.now.mono));
-        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
-        Break(FeedTransition::ResumeAgain)
-    }
-
-    /// Closes the account of a topic whose name another one has taken, once the loss is certain.
-    pub fn close_account_of_replaced_log(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-    ) -> Flow {
-        let waited = ctx.now.mono.since(*self.replaced_since.get_or_insert(ctx.now.mono));
-        if self.is_renamed(checkpoint) {
-            self.hand_over_backlog(checkpoint);
-        } else if self.awaits_count_of_copies(checkpoint) {
-            return Break(FeedTransition::Recheck);
-        } else if self.has_open_account(checkpoint) && waited < self.rename_delay() {
-            let detail = "the upstream topic was replaced; looking for it under another name";
-            return report_and_recheck(reason::RESUMING, detail.into());
-        }
-        self.close_account(checkpoint, ctx, LogEnding::Replaced);
-        Continue(())
-    }
-
-    /// Reports the logs that have begun and ended while the feed was not copying.
-    pub fn report_later_logs(&mut self, checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>) {
-        if !self.later_logs.has_ended_logs() {
-            return;
-        }
-        let delay = if ctx.draining { Duration::ZERO } else { self.rename_delay() };
-        while let Some(log) = self.later_logs.take_lost(ctx.now.mono, &self.renamed_topics, delay) {
-            let cause = "upstream began another log, and removed it before its copy had begun";
-            // The same topic after a crash has copied messages too, and so has one that returns.
-            let entry = checkpoint.state_entry();
-            let is_new = entry.epoch == 0 && log.topic_created_at != entry.upstream_created_at;
-            let (kind, code) = if is_new {
-                (LossKind::Skipped, "gap")
-            } else {
-                (LossKind::Suspected, "possible_gap")
-            };
-            checkpoint.report_loss(ctx, kind, code, log.message_count, cause);
-        }
-        ctx.request_turn_at(self.later_logs.has_ended_logs().then_some(ctx.now.mono + delay));
-    }
-
-    /// Records the known messages that were not copied as a gap, so that they are no longer lag.
-    /// Those that may belong to the next log are only suspected. Another call changes nothing.
-    pub fn close_account(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-        ending: LogEnding,
-    ) {
-        let end = match ending {
-            LogEnding::Deleted(end) => end,
-            LogEnding::Replaced => std::mem::take(&mut self.known_end).highest(),
-            LogEnding::Purged => {
-                let known = std::mem::replace(&mut self.known_end, KnownEnd::closed());
-                let certain = known.before_purge().max(checkpoint.position());
-                let certain =
-                    checkpoint.deleted_backlog().map_or(certain, |gap| certain.max(gap.last + 1));
-                let suspected = known.suspected_before_purge().saturating_sub(certain);
-                suspect_purge(checkpoint, ctx, suspected);
-                certain
-            }
-        };
-        checkpoint.record_deleted_backlog(ctx, end, self.topic_created_at);
-    }
-
-    /// Closes the account of a partition that upstream no longer has, and that was known to end at
-    /// `end`. If the log had ended before, `end` may be that of its successor and does not count.
-    pub fn close_account_of_absent_log(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-        end: u64,
-    ) {
-        // Discovery reports a rename before it confirms a deletion.
-        if self.absence.is_routine() && !self.absence.is_topic_deleted {
-            return;
-        }
-        self.later_logs.handle_deleted(ctx.now.mono);
-        if self.awaits_count_of_copies(checkpoint) {
-            return;
-        }
-        let ending = match self.has_other_log(checkpoint) {
-            true if self.known_end.has_log_ended() => LogEnding::Purged,
-            true => LogEnding::Replaced,
-            false => LogEnding::Deleted(end),
-        };
-        self.close_account(checkpoint, ctx, ending);
-    }
-
-    /// Checks the `first` message that a feed without an anchor has read. After a purge at offset
-    /// 0 no policy applies, because the copy of the next log begins at the same position.
-    pub fn check_backlog_head(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        first: &MessageView<'_>,
-    ) -> Flow {
-        self.known_end.check_backlog_head(first);
-        if !std::mem::take(&mut self.known_end.is_position_in_other_log) {
-            return Continue(());
-        }
-        let name = &self.topic;
-        let offset = first.offset;
-        let detail = format!("upstream {name} was purged: it has another message at {offset} now");
-        self.apply_loss_policy(checkpoint, detail)?;
-        Break(FeedTransition::ResumeAgain)
-    }
-
-    /// Reports a backlog that was purged before the feed had copied anything.
-    pub fn report_purge_without_anchor(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-    ) {
-        let is_at_start = checkpoint.entry_with_position().is_some_and(|it| it.position == 0);
-        let is_conclusive = is_at_start && !self.may_be_lagging_follower(ctx);
-        suspect_purge(checkpoint, ctx, self.known_end.take_purged_without_anchor(is_conclusive));
-    }
-
-    /// Withdraws the gap of [`UpstreamHistory::close_account`] if the copied log was only hidden,
-    /// and is back with those messages.
-    pub fn reopen_account(&mut self, checkpoint: &mut MirrorCheckpoint) {
-        if let Some(end) = self.partition.and_then(|row| checkpoint.withdraw_deleted_backlog(&row))
-        {
-            self.known_end.confirm_by_read(end);
-        }
-    }
-
-    /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
-    pub fn condition_if_topic_deleted(
-        &self,
-        own: Condition,
-        lag: u64,
-        now: Now,
-        clusters: &KnownClusters,
-    ) -> Condition {
-        let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
-        // Without a majority, the node may be one that has returned with an empty disk.
-        let is_credible = self.absence.is_topic_deleted || self.evidence(clusters).is_current();
-        let is_removed = self.followed_removal_at().is_some();
-        if !is_waiting || !is_credible || !(is_removed || self.absence.is_routine()) {
-            return own;
-        }
-        let detail = match is_removed {
-            true => {
-                format!("partition {} of upstream {} was removed", self.partition_id, self.topic)
-            }
-            false => describe_deleted(&self.topic),
-        };
-        let (reason, detail) = match lag {
-            0 if is_removed => (reason::RUNNING, String::new()),
-            0 => (reason::UPSTREAM_DELETED, detail),
-            _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
-        };
-        Condition { since: own.since, ..condition(reason, detail, now) }
-    }
-
-    /// Records that the log is shorter than what was copied, and returns since when it has been.
-    pub fn log_too_short_since(&mut self, now: Millis) -> Millis {
-        *self.log_too_short_since.get_or_insert(now)
-    }
-
-    /// Like [`UpstreamHistory::log_too_short_since`], but returns whether `reset_grace` has not
-    /// passed yet.
-    pub fn is_short_within_grace(&mut self, now: Millis) -> bool {
-        now.since(self.log_too_short_since(now)) < self.plan.reset_grace
-    }
-
-    pub fn forget_short_log(&mut self) {
-        self.log_too_short_since = None;
-    }
-
-    /// Restarts the grace periods, because the feed could not see upstream for a while.
-    pub fn restart_grace_periods(&mut self) {
-        self.log_too_short_since = None;
-        self.older_topic_seen_since = None;
-        self.replaced_since = None;
-        self.absence.handle_outage();
-    }
-
-    /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
-    /// list of nodes is known.
-    pub fn may_be_lagging_follower(&self, ctx: &Ctx<'_>) -> bool {
-        ctx.conns.nodes(self.conn).is_none_or(Nodes::are_several)
-    }
-
-    fn evidence<'a>(&self, clusters: &'a KnownClusters) -> &'a Evidence {
-        clusters.evidence(&self.plan.from.key)
-    }
-
-    /// The partition's end offset at a majority of the nodes, or 0 if that is not known.
-    pub fn majority_end(&self, clusters: &KnownClusters) -> u64 {
-        self.evidence(clusters).end(&self.topic, self.topic_created_at, self.partition_id)
-    }
-
-    /// See [`Evidence::date_end`].
-    pub fn date_end(&self, clusters: &KnownClusters, seen_at: Option<Millis>) -> Option<Millis> {
-        self.evidence(clusters).date_end(&self.topic, self.topic_created_at, seen_at?)
-    }
-
-    /// The time up to which upstream has had no such partition, and so no new message.
-    pub fn absent_at(&self, clusters: &KnownClusters) -> Option<Millis> {
-        let before_outage = self.absence.removal_confirmed_at().filter(|_| self.follows_changes);
-        let at = self.absence.confirmed_at().or(self.followed_removal_at()).or(before_outage)?;
-        self.evidence(clusters).date_absence(&self.topic, self.partition_id, at)
-    }
-
-    /// Whether the partition counts as deleted.
-    pub fn is_deleted(&self, ctx: &Ctx<'_>) -> bool {
-        let is_confirmed = |since| {
-            let evidence = self.evidence(&ctx.conns.clusters);
-            evidence.confirms_absence(&self.topic, self.partition_id, since, self.plan.reset_grace)
-        };
-        self.absence.has_lasted(ctx.now.mono)
-            && (self.absence.is_topic_deleted || self.absence.since().is_some_and(is_confirmed))
-    }
-
-    /// Whether the log really ends below `offset`, as the feed's node has shown `since` that time.
-    pub fn is_short_log_conclusive(&self, ctx: &Ctx<'_>, since: Millis, offset: u64) -> bool {
-        let is_short =
-            |it: &AgreedTopic| it.ends_below(self.topic_created_at, self.partition_id, offset);
-        !self.may_be_lagging_follower(ctx)
-            || self.settled_topic(ctx, since).is_some_and(is_short)
-            || UnitSabotage::MinorityConfirmsPurge.is_on()
-    }
-
-    /// Makes the feed wait unless a majority supports the node that has shown the difference in
-    /// `detail`. Any other node may have kept a log that the cluster has replaced.
-    pub fn require_supported_node(&self, ctx: &Ctx<'_>, detail: &str) -> Flow {
-        let evidence = self.evidence(&ctx.conns.clusters);
-        if matches!(evidence, Evidence::OneNode) || UnitSabotage::MinorityShowsFork.is_on() {
-            return Continue(());
-        }
-        let view = ctx.conns.clusters.view(&self.plan.from.key);
-        let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed)
-            && view.is_some_and(|view| view.has_majority_in_step(&self.topic));
-        let has_leader =
-            evidence.majority().is_some_and(|it| it.is_current && it.steady_for.is_some());
-        if has_leader && is_agreed && self.reads_chosen_node(ctx) {
-            return Continue(());
-        }
-        let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail.to_owned());
-        retry_later(reason, detail)
-    }
-
-    /// Whether the feed polls the node that the comparison has chosen, or the partition's primary.
-    fn reads_chosen_node(&self, ctx: &Ctx<'_>) -> bool {
-        let slot = ctx.conns.slot(self.conn);
-        let in_use = ctx.conns.clusters.view(&self.plan.from.key).and_then(|it| it.node_in_use());
-        let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
-        is_in_use || slot.capabilities.polls_primaries
-    }
-
-    /// Whether the cluster has had a majority, and no current one vouches for the feed's node.
-    fn may_node_keep_old_log(&self, ctx: &Ctx<'_>) -> bool {
-        let majority = self.evidence(&ctx.conns.clusters).majority();
-        majority.is_some_and(|it| !it.is_current || !self.reads_chosen_node(ctx))
-    }
-
-    fn settled_topic<'a>(&self, ctx: &'a Ctx<'_>, since: Millis) -> Option<&'a AgreedTopic> {
-        self.evidence(&ctx.conns.clusters).settled_topic(&self.topic, since, self.plan.reset_grace)
-    }
-
-    /// Checks the topic's creation time from a lookup, and returns it if it differs from the saved
-    /// one. The feed waits while a node that may lag shows an older topic.
-    pub fn check_topic_creation_time(
-        &mut self,
-        ctx: &Ctx<'_>,
-        checkpoint: &MirrorCheckpoint,
-        info: Option<&TopicInfo>,
-    ) -> Flow<Option<u64>> {
-        let missing = MissingPart::of(info, checkpoint.state_entry().partition);
-        self.absence.handle_lookup(ctx.now.mono, missing);
-        let Some(info) = info else { return Continue(None) };
-        let seen = info.created_at;
-        self.retention_may_have_removed = info.may_have_removed_any(ctx.now.wall);
-        if checkpoint.entry_with_position().is_some_and(|entry| entry.is_reversed(seen)) {
-            return fail(reason::REVERSED, describe_reversed(&self.topic));
-        }
-        let saved = checkpoint.state_entry().upstream_created_at;
-        let known = saved.max(self.topic_created_at);
-        let agreed = self.older_topic_seen_since.and_then(|since| self.settled_topic(ctx, since));
-        let is_agreed = agreed.is_some_and(|topic| topic.created_at == seen);
-        if seen >= known || is_agreed || !self.may_be_lagging_follower(ctx) {
-            self.topic_created_at = seen;
-            self.older_topic_seen_since = None;
-            return Continue((seen != saved).then_some(seen));
-        }
-        let since = *self.older_topic_seen_since.get_or_insert(ctx.now.mono);
-        let detail = describe_older_topic("upstream", &self.topic, seen, known);
-        let (reason, detail) = self.describe_lagging_node(ctx, since, detail);
-        retry_later(reason, detail)
-    }
-
-    /// Records what a lookup shows of the partition. The feed waits if it does not exist.
-    pub fn check_partition(
-        &mut self,
-        info: Option<&TopicInfo>,
-        partition: u32,
-    ) -> Flow<PartitionInfo> {
-        if let Some(row) = info.and_then(|info| info.partition(partition)) {
-            return Continue(*self.partition.insert(*row));
-        }
-        let detail = format!("upstream {} has no partition {partition}", self.topic);
-        match MissingPart::of(info, partition) {
-            Some(MissingPart::Topic) if self.absence.is_discovered => {
-                Break(FeedTransition::AwaitTopic(detail))
-            }
-            Some(MissingPart::Partition) if self.follows_changes => {
-                Break(FeedTransition::AwaitTopic(detail))
-            }
-            Some(MissingPart::Topic) => retry_later(reason::TOPIC_GONE, detail),
-            Some(MissingPart::Partition) => retry_later(reason::PARTITION_REMOVED, detail),
-            _ => retry_later(reason::WAITING_UPSTREAM, detail),
-        }
-    }
-
-    /// Makes the feed wait if its poll may have been answered from a deleted topic. That is ruled
-    /// out once a lookup counts a message, because the server refuses sends until it has removed
-    /// the old partition. The check is skipped in a 0.10 cluster, whose counts can lag.
-    pub fn reject_reply_of_deleted_topic(&mut self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
-        let row = self.partition.filter(|_| !ctx.conns.may_topic_counts_lag(self.conn));
-        let Some(row) = row else { return Continue(()) };
-        if is_from_deleted_topic(polled, &row) {
-            let detail = format!("upstream {} answers with a log that is not its own", self.topic);
-            return report_and_recheck(reason::UPSTREAM_REMOVING, detail);
-        }
-        // The first message has probably arrived just now, and the next lookup will count it.
-        if row.end() == 0 && polled.count > 0 && self.is_short_within_grace(ctx.now.mono) {
-            return Break(FeedTransition::Recheck);
-        }
-        Continue(())
-    }
-
-    /// The reason and detail to show for an upstream that has shown a short log or an older topic
-    /// since the time `since`.
-    pub fn describe_lagging_node(
-        &self,
-        ctx: &Ctx<'_>,
-        since: Millis,
-        detail: String,
-    ) -> (Reason, String) {
-        if !self.may_be_lagging_follower(ctx) {
-            return (reason::WAITING_UPSTREAM, detail);
-        }
-        let node = ctx.conns.slot(self.conn).address();
-        let why = "is one of several nodes and may lag, so its reply alone is not conclusive";
-        let is_recent = ctx.now.mono.since(since) < self.plan.reset_grace;
-        let reason = if is_recent { reason::WAITING_UPSTREAM } else { reason::UPSTREAM_BEHIND };
-        (reason, format!("{detail}; {node} {why}"))
-    }
-
-    /// Applies `on_history_changed` to a topic that is the same, but has lost messages that were
-    /// copied.
-    pub fn handle_lost_messages(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-        detail: String,
-    ) -> Flow {
-        if !UnitSabotage::MinorityConfirmsPurge.is_on() {
-            self.require_supported_node(ctx, &detail)?;
-        }
-        let name = &self.topic;
-        let known = checkpoint.state_entry().upstream_created_at;
-        let detail = format!(
-            "{detail}; upstream topic {name} is still the one created at {}: it lost \
-             messages that were copied, in a crash or a purge",
-            UnixMicros(known)
-        );
-        self.close_account(checkpoint, ctx, LogEnding::Purged);
-        self.apply_loss_policy(checkpoint, detail)
-    }
-
-    /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
-    pub fn apply_loss_policy(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
-        let cause = Some(StopCause::HistoryLost);
-        self.apply_on_history_changed(checkpoint, reason::HISTORY_LOST, detail, cause)
-    }
-
-    /// Stops the feed, because the policy `follow` could copy messages twice.
-    pub fn refuse_change<T>(&mut self, checkpoint: &MirrorCheckpoint, why: &str) -> Flow<T> {
-        self.new_copy_cause = None;
-        let (change, cause) = match self.is_replaced(checkpoint) {
-            true => ("is another topic than the one that was copied", None),
-            false => ("has lost messages that were copied", Some(StopCause::HistoryLost)),
-        };
-        let detail = format!("upstream {} {change}, and {why}", self.topic);
-        Break(FeedTransition::Fail { reason: reason::HISTORY_FORKED, detail, cause })
-    }
-
-    /// Applies `on_history_changed`: stops the feed, or makes the next resume start a new copy.
-    pub fn apply_on_history_changed(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        reason: Reason,
-        detail: String,
-        cause: Option<StopCause>,
-    ) -> Flow {
-        if self.plan.on_history_changed == OnHistoryChanged::Fail && !self.follows_changes {
-            return Break(FeedTransition::Fail { reason, detail, cause });
-        }
-        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
-        checkpoint.record_epoch_cause(detail);
-        Continue(())
-    }
 }
 
-/// Reports that a purge has probably taken `count` uncopied messages, unless that is 0.
-fn suspect_purge(checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>, count: u64) {
-    if count > 0 {
-        let cause = format!(
-            "the upstream partition was purged or lost its tail after it had shown a backlog of \
-             {count} messages"
-        );
-        checkpoint.suspect_loss(ctx, "possible_gap", count, &cause);
-        checkpoint.mark_changed(ctx);
-    }
+/// The witness that a message with this fingerprint is.
+pub(crate) fn known_message(offset: u64, message: &Fingerprint) -> KnownMessage {
+    KnownMessage { offset, hash: short_fingerprint(message) }
+}
+
+fn hash_of(message: &MessageView<'_>) -> u32 {
+    short_fingerprint(&fingerprint(message))
+}
+
+/// The first message of these records, as the judge compares it with a witness.
+pub(crate) fn first_message(records: &[Record]) -> Option<ShownMessage> {
+    ShownMessage::first_of(records, hash_of)
+}
+
+/// What the reply to a poll from `from` shows of a log that was read up to `position`.
+pub(crate) fn shown_log(from: u64, position: u64, polled: &Polled, records: &[Record]) -> ShownLog {
+    let end = match records.last() {
+        Some(last) => end_of_reply(polled, last),
+        None => end_of_log_read(polled, position),
+    };
+    ShownLog::new(from, first_message(records), end)
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

@@ -10,9 +10,6 @@
 
 use std::time::Duration;
 
-use crate::iggy_wire::{MessageView, Polled, Record, Verify};
-use crate::ingest::history::fingerprint;
-use crate::statefile::balanced_acks::{Backlog, BacklogHead, short_fingerprint};
 use crate::time::Millis;
 
 /// A feed keeps up if its position reaches each confirmed end within this time.
@@ -31,26 +28,18 @@ pub(crate) struct KnownEnd {
     earlier: u64,
     /// Whether a poll has shown that lookups describe another log by now.
     has_log_ended: bool,
-    /// For a feed that has no anchor: the first message of its backlog, and the end at that time.
-    backlog_head: Option<(BacklogHead, u64)>,
-    /// The number of such messages that a purge has taken, until the feed reports them.
-    purged_without_anchor: u64,
-    /// Whether that purge has left the position in the middle of the next log.
-    pub is_position_in_other_log: bool,
     /// An end that the position has not reached yet, and since when it is known.
     awaited: Option<(u64, Millis)>,
     /// Whether a lookup has confirmed the end since the last [`KnownEnd::update_saved`].
     is_from_lookup: bool,
-    /// The backlog that was last chosen for the state file.
-    saved: Option<Backlog>,
+    /// The end that was last chosen for the state file.
+    saved: Option<u64>,
 }
 
 impl KnownEnd {
-    /// Continues with a backlog that was saved.
-    pub fn restored(backlog @ Backlog { end, head }: Backlog) -> KnownEnd {
-        let backlog_head = head.map(|head| (head, end));
-        let saved = Some(backlog);
-        KnownEnd { confirmed: end, earlier: end, backlog_head, saved, ..KnownEnd::default() }
+    /// Continues with the end of a backlog that was saved.
+    pub fn restored(end: u64) -> KnownEnd {
+        KnownEnd { confirmed: end, earlier: end, saved: Some(end), ..KnownEnd::default() }
     }
 
     /// Stands for a log whose account is closed. Lookups describe another log.
@@ -61,38 +50,6 @@ impl KnownEnd {
     /// Records that a resume has found the copied log, or has begun to copy another.
     pub fn handle_resumed(&mut self) {
         self.has_log_ended = false;
-    }
-
-    /// Remembers the first message in `polled` as the head of the backlog, because the feed has
-    /// copied no earlier one that could show a purge.
-    pub fn set_backlog_head(&mut self, polled: &Polled) {
-        let records = polled.scan(Verify::Full).unwrap_or_default();
-        let Some(first) = records.iter().flat_map(Record::messages).next() else { return };
-        self.check_backlog_head(&first);
-        let fingerprint = short_fingerprint(&fingerprint(&first));
-        self.backlog_head =
-            Some((BacklogHead { offset: first.offset, fingerprint }, self.confirmed));
-    }
-
-    /// Compares that message with the one that upstream has returned now, and forgets it.
-    pub fn check_backlog_head(&mut self, seen: &MessageView<'_>) {
-        if let Some((head, end)) = self.backlog_head.take()
-            && head.offset == seen.offset
-            && head.fingerprint != short_fingerprint(&fingerprint(seen))
-        {
-            self.purged_without_anchor += end.saturating_sub(head.offset);
-            self.before_shrinking = 0;
-            self.is_position_in_other_log = head.offset > 0;
-        }
-    }
-
-    /// Returns once how many messages of a backlog without an anchor were purged. A log that has
-    /// shrunk counts too if `is_shrinking_a_purge`.
-    pub fn take_purged_without_anchor(&mut self, is_shrinking_a_purge: bool) -> u64 {
-        if is_shrinking_a_purge && self.before_shrinking > 0 {
-            return std::mem::take(self).before_shrinking;
-        }
-        std::mem::take(&mut self.purged_without_anchor)
     }
 
     pub fn has_log_ended(&self) -> bool {
@@ -131,6 +88,11 @@ impl KnownEnd {
         self.has_log_ended = false;
     }
 
+    /// Records that the first message of the backlog was still there after the latest lookup.
+    pub fn confirm_by_first_message(&mut self) {
+        self.earlier = self.confirmed;
+    }
+
     /// Takes the end from a lookup for a feed that does not poll. Returns whether it has risen.
     pub fn confirm_by_lookup(&mut self, end: u64) -> bool {
         if self.has_log_ended {
@@ -164,10 +126,9 @@ impl KnownEnd {
         if self.has_log_ended { self.suspected_before_purge() } else { self.highest() }
     }
 
-    /// The backlog to save together with `position`, if there is one.
-    pub fn saved_beyond(&self, position: u64) -> Option<Backlog> {
-        let end = self.saved?.end.min(self.end_to_save());
-        (end > position).then_some(Backlog { end, head: self.backlog_head.map(|(head, _)| head) })
+    /// The end of the backlog to save together with `position`, if there is one.
+    pub fn saved_beyond(&self, position: u64) -> Option<u64> {
+        Some(self.saved?.min(self.end_to_save())).filter(|end| *end > position)
     }
 
     /// Chooses the current end for the state file if the feed does not keep up, or if it stops with
@@ -181,9 +142,7 @@ impl KnownEnd {
         }
         let (_, since) = *self.awaited.get_or_insert((end, now));
         let is_behind = is_from_lookup || is_stopping || now.since(since) >= MAX_CATCH_UP_TIME;
-        let backlog = Backlog { end, head: self.backlog_head.map(|(head, _)| head) };
-        let has_new_head = self.saved.is_some_and(|saved| saved.head != backlog.head);
-        (is_behind || has_new_head) && self.saved.replace(backlog) != Some(backlog)
+        is_behind && self.saved.replace(end) != Some(end)
     }
 }
 
@@ -203,12 +162,12 @@ mod tests {
 
     #[test]
     fn a_saved_end_is_suspected_and_the_ends_of_the_next_log_are_not() {
-        let mut known = KnownEnd::restored(Backlog { end: 150, head: None });
+        let mut known = KnownEnd::restored(150);
         assert!(known.confirm_by_lookup(200));
         known.handle_other_log(200);
         assert!(!known.confirm_by_lookup(300));
         assert_eq!((known.before_purge(), known.suspected_before_purge()), (0, 150));
-        assert_eq!(known.saved_beyond(100).map(|it| it.end), Some(150));
+        assert_eq!(known.saved_beyond(100), Some(150));
     }
 
     #[test]
@@ -221,7 +180,7 @@ mod tests {
         }
         assert!(known.update_saved(Millis(11_000), 99, false));
         assert!(!known.update_saved(Millis(12_000), 99, false));
-        let ends = [99, 101].map(|position| known.saved_beyond(position).map(|it| it.end));
+        let ends = [99, 101].map(|position| known.saved_beyond(position));
         assert_eq!(ends, [Some(101), None]);
     }
 }

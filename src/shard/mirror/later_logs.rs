@@ -5,72 +5,97 @@
 
 use std::time::Duration;
 
-use crate::iggy_wire::PartitionInfo;
+use crate::iggy_wire::TopicInfo;
+use crate::ingest::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::Millis;
 
-/// Beyond this number of ended logs, the oldest is reported without waiting for a rename (I5).
+/// Beyond this number of logs, the oldest is reported without waiting for more evidence (I5).
 const MAX_WAITING_LOGS: usize = 8;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct LaterLog {
-    pub topic_created_at: u64,
-    pub message_count: u64,
-    end: u64,
+    known: KnownLog,
+    judge: Judge,
+    message_count: u64,
     /// When the whole topic has left its name, which a rename may explain.
     left_at: Option<Millis>,
 }
 
+impl LaterLog {
+    pub fn topic_created_at(&self) -> u64 {
+        self.known.topic_created_at
+    }
+
+    pub fn message_count(&self) -> u64 {
+        self.message_count
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct LaterLogs {
-    current: Option<LaterLog>,
+    /// The last one is the present log. Those before it seem to have ended, but the node may lag.
+    open: Vec<LaterLog>,
     ended: Vec<LaterLog>,
 }
 
 impl LaterLogs {
-    /// Takes a lookup of a later log. `row` is `None` if its topic lacks the partition. Returns
-    /// whether the previous log has ended.
+    /// Takes a lookup of a later log, and returns whether an earlier one has ended.
     pub fn handle_lookup(
         &mut self,
+        info: &TopicInfo,
+        partition: u32,
+        by: &Observer<'_>,
         now: Millis,
-        topic_created_at: u64,
-        row: Option<&PartitionInfo>,
-        may_counts_lag: bool,
     ) -> bool {
         let ended_before = self.ended.len();
-        self.handle_topic(now, topic_created_at);
-        let has_ended =
-            |log: &mut LaterLog| row.is_none_or(|row| row.end() < log.end && !may_counts_lag);
-        self.ended.extend(self.current.take_if(has_ended));
-        let has_log_ended = self.ended.len() > ended_before;
-        let Some(row) = row else { return has_log_ended };
-        let new = LaterLog {
-            topic_created_at,
-            message_count: row.messages_count,
-            end: row.end(),
-            left_at: None,
-        };
-        let log = self.current.get_or_insert(new);
-        log.message_count = log.message_count.max(row.messages_count);
-        log.end = log.end.max(row.end());
-        has_log_ended
+        self.handle_topic(now, info.created_at);
+        let mut present = None;
+        for mut log in std::mem::take(&mut self.open) {
+            let verdict = log.judge.observe(&log.known, &Observation::Lookup(Some(info)), by, now);
+            if verdict == Verdict::Continue {
+                // What seemed to follow this log was a lagging view of it.
+                present = Some(log);
+                break;
+            }
+            let has_ended =
+                verdict.likely_ending().is_some() || self.open.len() == MAX_WAITING_LOGS;
+            if has_ended { self.ended.push(log) } else { self.open.push(log) }
+        }
+        if let Some(row) = info.partition(partition) {
+            let known =
+                KnownLog { topic_created_at: info.created_at, partition, ..KnownLog::default() };
+            let new = LaterLog { known, judge: Judge::default(), message_count: 0, left_at: None };
+            let mut log = present.take().unwrap_or(new);
+            log.message_count = log.message_count.max(row.messages_count);
+            log.known.end = log.known.end.max(row.end());
+            present = Some(log);
+        }
+        self.open.extend(present);
+        self.ended.len() > ended_before
+    }
+
+    /// Records that the copy of the present log begins, so that all before it have ended.
+    pub fn handle_new_copy(&mut self) {
+        self.open.pop();
+        self.ended.append(&mut self.open);
     }
 
     /// Records that the feed has a position in the present log of this topic.
     pub fn handle_copied_log(&mut self, now: Millis, topic_created_at: u64) {
         self.handle_topic(now, topic_created_at);
-        self.current = None;
+        self.open.clear();
     }
 
     pub fn handle_deleted(&mut self, now: Millis) {
-        self.ended.extend(self.current.take().map(|log| LaterLog { left_at: Some(now), ..log }));
+        self.ended.extend(self.open.drain(..).map(|log| LaterLog { left_at: Some(now), ..log }));
     }
 
     fn handle_topic(&mut self, now: Millis, created_at: u64) {
-        if self.current.is_some_and(|log| log.topic_created_at != created_at) {
+        if self.open.last().is_some_and(|log| log.topic_created_at() != created_at) {
             self.handle_deleted(now);
         }
         // The topic was only away.
-        self.ended.retain(|log| log.left_at.is_none() || log.topic_created_at != created_at);
+        self.ended.retain(|log| log.left_at.is_none() || log.topic_created_at() != created_at);
     }
 
     pub fn has_ended_logs(&self) -> bool {
@@ -86,7 +111,7 @@ impl LaterLogs {
         rename_delay: Duration,
     ) -> Option<LaterLog> {
         let is_renamed =
-            |log: &LaterLog| log.left_at.is_some() && renamed.contains(&log.topic_created_at);
+            |log: &LaterLog| log.left_at.is_some() && renamed.contains(&log.topic_created_at());
         self.ended.retain(|log| log.message_count > 0 && !is_renamed(log));
         let is_full = self.ended.len() > MAX_WAITING_LOGS;
         let is_due =

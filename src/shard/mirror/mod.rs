@@ -6,7 +6,7 @@
 //! share, which [`parts`] puts together: mainly the [`upstream`] side, the [`destination`] side and
 //! the [`checkpoint`].
 
-mod absence;
+mod accounts;
 mod buffers;
 pub(crate) mod checkpoint;
 mod copy_state;
@@ -20,10 +20,12 @@ pub(crate) mod idling;
 mod known_end;
 mod later_logs;
 mod leader;
+mod node;
 mod parts;
 pub(crate) mod report;
 pub(crate) mod resuming;
 mod rtt;
 mod stage;
 pub(crate) mod stop;
+mod topic;
 mod upstream;

@@ -338,7 +338,7 @@ impl MirrorFeedComponents {
     pub fn look_up_topic(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) {
         self.rtt.handle_request(purpose, ctx.now);
         if is_upstream(purpose) {
-            self.upstream.history.absence.looked_up_at = ctx.now.mono;
+            self.upstream.history.handle_lookup_sent(ctx.now.mono);
         }
         self.look_up_topic_on_conn(ctx, self.conn_for(purpose), purpose);
     }

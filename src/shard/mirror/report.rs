@@ -3,13 +3,15 @@
 use super::copying::bottleneck::FeedWaitCause;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
+use super::history::describe_deleted;
 use super::parts::{FeedConfig, MirrorFeedComponents};
 use crate::batch::{FeedId, SourceKey};
+use crate::ingest::evidence::Evidence;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
 use crate::statefile::control::StopCause;
-use crate::status::reason;
+use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now};
 
 /// The parts of a feed that status reads.
@@ -29,11 +31,11 @@ pub(crate) struct FeedReport<'a> {
 impl<'a> FeedReport<'a> {
     /// Returns what a failover would lose of this partition, if its lag does not show that.
     pub fn copy_verdict(self, clusters: &KnownClusters) -> Option<(FeedId, CopyVerdict)> {
-        let MirrorFeedComponents { config, upstream, checkpoint, .. } = self.parts;
+        let MirrorFeedComponents { config, checkpoint, .. } = self.parts;
         if self.is_copy_in_doubt {
             return Some((config.id, CopyVerdict::InDoubt));
         }
-        let absent_at = upstream.history.absent_at(clusters);
+        let absent_at = self.absent_at(clusters);
         match absent_at.filter(|_| self.known_end(clusters) == Some(checkpoint.position())) {
             Some(at) => Some((config.id, CopyVerdict::CompleteAt(at))),
             None if checkpoint.entry_with_position().is_some() => None,
@@ -47,16 +49,17 @@ impl<'a> FeedReport<'a> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = self.parts;
         let reader = &upstream.reader;
         let history = &upstream.history;
-        let majority_end = history.majority_end(clusters);
+        let majority_end = self.majority_end(clusters);
         let end = upstream.highest_known_end().max(majority_end);
-        let is_absent = history.absent_at(clusters).is_some();
+        let is_absent = self.absent_at(clusters).is_some();
         let has_other_log = !self.is_copying && history.has_other_log(checkpoint);
         let gap = checkpoint.deleted_backlog().filter(|_| !self.is_copying);
-        let is_removed =
-            history.followed_removal_at().is_some_and(|at| history.absence.has_lasted(at));
-        if history.awaits_count_of_copies(checkpoint) && is_absent {
-            Some(history.known_end.highest())
-        } else if (history.absence.is_topic_deleted || is_removed)
+        let is_removed = history
+            .followed_removal_at()
+            .is_some_and(|at| history.topic().is_missing_for_grace(at));
+        if history.accounts().awaits_count_of_copies(checkpoint) && is_absent {
+            Some(history.accounts().known_end().highest())
+        } else if (history.topic().is_deleted() || is_removed)
             && checkpoint.entry_with_position().is_none()
         {
             // The provisioner reports the backlog of a copy that has not begun.
@@ -68,8 +71,62 @@ impl<'a> FeedReport<'a> {
         } else if is_absent {
             Some(end.max(checkpoint.position()))
         } else {
-            reader.knows_end().then(|| reader.reported_end().max(majority_end))
+            let end = reader.reported_end().max(majority_end);
+            let is_short = (1..checkpoint.position()).contains(&end)
+                && !checkpoint.is_at_initial_offset(self.parts.config.plan.initial_offset);
+            // The messages of a log that is too short may all be new.
+            (reader.knows_end() && !is_short && !history.is_contradicted()).then_some(end)
         }
+    }
+
+    fn evidence(self, clusters: &KnownClusters) -> &Evidence {
+        self.parts.upstream.history.node().evidence(clusters)
+    }
+
+    /// The partition's end offset at a majority of the nodes, or 0 if that is not known.
+    fn majority_end(self, clusters: &KnownClusters) -> u64 {
+        let FeedConfig { topic, partition, .. } = &self.parts.config;
+        let created_at = self.parts.upstream.history.topic_created_at();
+        self.evidence(clusters).end(&topic.upstream, created_at, *partition)
+    }
+
+    /// See [`Evidence::date_end`].
+    fn date_end(self, clusters: &KnownClusters, seen_at: Option<Millis>) -> Option<Millis> {
+        let created_at = self.parts.upstream.history.topic_created_at();
+        self.evidence(clusters).date_end(&self.parts.config.topic.upstream, created_at, seen_at?)
+    }
+
+    fn absent_at(self, clusters: &KnownClusters) -> Option<Millis> {
+        self.parts.upstream.history.absent_at(self.parts.config.partition, clusters)
+    }
+
+    /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
+    fn condition_if_topic_deleted(
+        self,
+        own: Condition,
+        lag: u64,
+        now: Now,
+        clusters: &KnownClusters,
+    ) -> Condition {
+        let FeedConfig { topic, partition, .. } = &self.parts.config;
+        let history = &self.parts.upstream.history;
+        let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
+        // Without a majority, the node may be one that has returned with an empty disk.
+        let is_credible = history.topic().is_deleted() || self.evidence(clusters).is_current();
+        let is_removed = history.followed_removal_at().is_some();
+        if !is_waiting || !is_credible || !(is_removed || history.topic().is_routinely_missing()) {
+            return own;
+        }
+        let detail = match is_removed {
+            true => format!("partition {partition} of upstream {} was removed", topic.upstream),
+            false => describe_deleted(&topic.upstream),
+        };
+        let (reason, detail) = match lag {
+            0 if is_removed => (reason::RUNNING, String::new()),
+            0 => (reason::UPSTREAM_DELETED, detail),
+            _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
+        };
+        Condition { since: own.since, ..condition(reason, detail, now) }
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
@@ -79,8 +136,8 @@ impl<'a> FeedReport<'a> {
         clusters: &KnownClusters,
     ) -> (&'a SourceKey, Option<Millis>) {
         let MirrorFeedComponents { config, upstream, .. } = self.parts;
-        let ended_at = self.cut_over_at().or(upstream.history.absent_at(clusters));
-        let polled_at = upstream.history.date_end(clusters, upstream.reader.end_confirmed_at());
+        let ended_at = self.cut_over_at().or(self.absent_at(clusters));
+        let polled_at = self.date_end(clusters, upstream.reader.end_confirmed_at());
         (&config.plan.key, ended_at.or(polled_at))
     }
 
@@ -98,7 +155,7 @@ impl<'a> FeedReport<'a> {
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
         let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
-        let seen_at = self.parts.upstream.history.date_end(clusters, seen_at);
+        let seen_at = self.date_end(clusters, seen_at);
         Some((config.id, self.cut_over_at().or(seen_at)?))
     }
 
@@ -123,7 +180,7 @@ impl<'a> FeedReport<'a> {
     }
 
     pub fn snapshot(self, now: Now, conns: &Conns) -> FeedSnapshot {
-        let MirrorFeedComponents { upstream, checkpoint, health, rtt, .. } = &self.parts;
+        let MirrorFeedComponents { upstream, checkpoint, health, rtt, .. } = self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let entry = checkpoint.state_entry();
@@ -133,8 +190,7 @@ impl<'a> FeedReport<'a> {
         let lag_messages = end.saturating_sub(position);
         let awaited_memory = self.poller.awaited_memory_name();
         let own = health.current_condition(now, plan, awaited_memory, checkpoint.last_error());
-        let own =
-            upstream.history.condition_if_topic_deleted(own, lag_messages, now, &conns.clusters);
+        let own = self.condition_if_topic_deleted(own, lag_messages, now, &conns.clusters);
         let has_backlog = end > position || known_end.is_none();
         let is_throttled = has_backlog && upstream.throttle.has_delayed_recently(now.mono);
         let own = own.or_note(reason::THROTTLED, || {

@@ -73,7 +73,7 @@ impl Upstream {
     }
 
     pub fn conn(&self) -> ConnId {
-        self.history.conn
+        self.history.node().conn
     }
 
     pub fn primary(&self) -> u8 {
@@ -106,7 +106,7 @@ impl Upstream {
     /// checked again.
     pub fn move_to(&mut self, conn: ConnId, id: FeedId, conns: &mut Conns, out: &mut Vec<Output>) {
         conns.add_feed_to_slot(id, conn);
-        conns.release_slot(id, std::mem::replace(&mut self.history.conn, conn), out);
+        conns.release_slot(id, self.history.replace_conn(conn), out);
         self.handle_conn_down();
     }
 
@@ -138,7 +138,7 @@ impl Upstream {
     pub fn confirm_end_if_read(&mut self, has_queued_records: bool) {
         let cursor = self.reader.cursor();
         if std::mem::replace(&mut self.previous_cursor, cursor) != cursor && has_queued_records {
-            self.history.known_end.confirm_by_read(self.reader.end());
+            self.history.handle_read(self.reader.end(), self.reader.append_time());
         }
     }
 
@@ -151,28 +151,13 @@ impl Upstream {
     ) {
         let has_resumed = matches!(stage, FeedStage::Copying | FeedStage::Saving(_));
         if has_resumed && self.is_topic_verified && self.reader.not_ready_since().is_none() {
-            self.history.handle_copying(ctx.now.mono);
+            self.history.handle_copying(checkpoint, ctx);
         }
-        if !has_resumed
-            && self.history.is_renamed(checkpoint)
-            && self.highest_known_end() > checkpoint.position()
-        {
-            self.history.hand_over_backlog(checkpoint);
-            checkpoint.mark_changed(ctx);
-        }
-        if self.history.take_dropped_backlog() {
+        let backlog_end = (!has_resumed).then(|| self.highest_known_end());
+        let is_resuming = stage == FeedStage::Resuming;
+        if self.history.close_ended_accounts(checkpoint, ctx, backlog_end, is_resuming) {
             self.reader.forget_end_above(checkpoint.position());
         }
-        if !ctx.draining {
-            // A lookup that is in flight may yet show the partition.
-            if !has_resumed && stage != FeedStage::Resuming && self.history.is_deleted(ctx) {
-                let end = self.highest_known_end();
-                self.history.close_account_of_absent_log(checkpoint, ctx, end);
-            }
-            self.history.report_purge_without_anchor(checkpoint, ctx);
-        }
-        self.history.report_later_logs(checkpoint, ctx);
-        self.history.report_failed_handover(checkpoint, ctx);
     }
 
     /// Forgets what the reader knows of the log that was copied before.
@@ -183,7 +168,7 @@ impl Upstream {
 
     /// The highest end offset that the copied log is known to have had.
     pub fn highest_known_end(&self) -> u64 {
-        self.reader.reported_end().max(self.history.known_end.highest())
+        self.reader.reported_end().max(self.history.accounts().known_end().highest())
     }
 
     /// Whether the source has `max_bytes_per_second`.

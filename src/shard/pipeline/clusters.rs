@@ -1,6 +1,6 @@
 //! What a shard knows about the clusters that have several nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::ingest::evidence::Evidence;
@@ -12,8 +12,8 @@ use crate::time::Millis;
 pub(crate) struct KnownClusters {
     /// Whether a control thread compares the nodes. Another program may run a pipeline without one.
     expects_views: bool,
-    /// The clusters whose latest roster had several nodes, by key.
-    with_several_nodes: BTreeSet<Arc<str>>,
+    /// Whether the latest roster of each cluster had several nodes, by key.
+    has_several_nodes: BTreeMap<Arc<str>, bool>,
     views: BTreeMap<Arc<str>, ClusterView>,
     write_hints: BTreeMap<Arc<str>, WriteHints>,
 }
@@ -24,22 +24,26 @@ impl KnownClusters {
     }
 
     pub fn handle_roster(&mut self, cluster: &Arc<str>, has_several_nodes: bool) {
-        if has_several_nodes && self.expects_views {
-            self.with_several_nodes.insert(cluster.clone());
-        } else {
-            self.with_several_nodes.remove(cluster);
-        }
+        self.has_several_nodes.insert(cluster.clone(), has_several_nodes);
     }
 
     /// Replaces the view of a cluster, or with `None` forgets the cluster.
     pub fn set_view(&mut self, cluster: &Arc<str>, view: Option<ClusterView>) {
-        self.handle_roster(cluster, view.is_some());
+        self.has_several_nodes.remove(cluster);
+        self.has_several_nodes.extend(view.as_ref().map(|_| (cluster.clone(), true)));
         self.views.remove(cluster);
         self.views.extend(view.map(|view| (cluster.clone(), view)));
     }
 
-    pub fn has_several_nodes(&self, cluster: &str) -> bool {
-        self.with_several_nodes.contains(cluster)
+    /// Whether a node of the cluster may lag behind others, which is assumed until a roster has
+    /// shown a single server.
+    pub fn may_lag(&self, cluster: &str) -> bool {
+        self.has_several_nodes.get(cluster) != Some(&false)
+    }
+
+    /// Whether the control thread compares the cluster's nodes, or is about to.
+    fn is_compared(&self, cluster: &str) -> bool {
+        self.expects_views && self.has_several_nodes.get(cluster) == Some(&true)
     }
 
     pub fn view(&self, cluster: &str) -> Option<&ClusterView> {
@@ -64,14 +68,14 @@ impl KnownClusters {
 
     /// The clusters that have several nodes and no view yet.
     pub fn awaiting_views(&self) -> Vec<Arc<str>> {
-        let clusters = self.with_several_nodes.iter();
+        let clusters = self.has_several_nodes.keys().filter(|key| self.is_compared(key));
         clusters.filter(|key| !self.views.contains_key(*key)).cloned().collect()
     }
 
     pub fn evidence(&self, cluster: &str) -> &Evidence {
         match self.view(cluster) {
             Some(view) => &view.evidence,
-            None if self.has_several_nodes(cluster) => &Evidence::Pending,
+            None if self.is_compared(cluster) => &Evidence::Pending,
             None => &Evidence::OneNode,
         }
     }

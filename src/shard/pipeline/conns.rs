@@ -554,12 +554,18 @@ impl Conns {
         }
     }
 
+    /// Whether the node of `conn` may lag behind others. Until the connection has a roster of its
+    /// own, the cluster's latest one decides.
+    pub(crate) fn may_lag(&self, conn: ConnId) -> bool {
+        let latest = || self.clusters.may_lag(&self.slot(conn).cluster.key);
+        self.nodes(conn).map_or_else(latest, Nodes::are_several)
+    }
+
     /// Whether the message counts in a topic lookup may be behind what a poll returns. That happens
     /// in a cluster of version 0.10, where another node than the primary may answer the lookup. A
     /// node without a replica of the partition may never count any message.
     pub(crate) fn may_topic_counts_lag(&self, conn: ConnId) -> bool {
-        let is_cluster = self.nodes(conn).is_none_or(Nodes::are_several);
-        self.slot(conn).capabilities.polls_primaries && is_cluster
+        self.slot(conn).capabilities.polls_primaries && self.may_lag(conn)
     }
 
     /// Whether the server can be asked for a partition's primary.

@@ -469,8 +469,8 @@ impl Pipeline {
             .move_kept_entry_to_spec(&mut spec);
         self.insert_feed(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
         if let Some(feed) = self.feeds.mirror_mut(id) {
-            if let Some((acks, backlog)) = kept {
-                feed.restore(acks, backlog);
+            if let Some((acks, log)) = kept {
+                feed.restore(acks, log);
             }
             self.idle_topic_watches.add_feed(&feed.as_idle_feed_view());
         }

@@ -19,7 +19,7 @@ use crate::shard::mirror::copying::bottleneck::{
 use crate::shard::mirror::copying::read_pool::ReadPool;
 use crate::shard::mirror::copying::send_claims::DestinationConnClaims;
 use crate::shard::mirror::copying::throttle::ByteTokenBucket;
-use crate::statefile::balanced_acks::{Backlog, BalancedAcks, SavedAcks};
+use crate::statefile::balanced_acks::{BalancedAcks, SavedAcks, SavedLog};
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
 use crate::status::bottleneck::Bottleneck;
@@ -27,7 +27,7 @@ use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
 /// The acks of a mirror feed, and its backlog.
-type AcksAndBacklog = (BalancedAcks, Option<Backlog>);
+type AcksAndLog = (BalancedAcks, SavedLog);
 
 /// The state that the feeds of one source share on this shard.
 pub(crate) struct ShardSource {
@@ -47,7 +47,7 @@ pub(crate) struct ShardSource {
     /// unchanged, so that a topic which returns to the configuration keeps its position.
     mirror_entries_without_feed: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// What removed feeds have left with those entries.
-    acks_without_feed: BTreeMap<(TopicName, TopicName, u32), AcksAndBacklog>,
+    acks_without_feed: BTreeMap<(TopicName, TopicName, u32), AcksAndLog>,
     /// The entries of a routed source that no running feed owns, such as that of a replication slot
     /// which the source used before. Every save writes them unchanged.
     pub routed_entries_without_feed: Vec<RoutedState>,
@@ -132,10 +132,10 @@ impl ShardSource {
         mirrors.extend(self.mirror_entries_without_feed.values().cloned());
         routed.extend_from_slice(&self.routed_entries_without_feed);
         let running = self.feeds.iter().filter_map(|id| feeds.mirror(*id));
-        let running =
-            running.filter_map(|feed| Some((feed.entry()?, feed.balanced_acks(), feed.backlog())));
-        let removed = self.acks_without_feed.iter().filter_map(|(key, (acks, backlog))| {
-            Some((self.mirror_entries_without_feed.get(key)?, acks, *backlog))
+        let running = running
+            .filter_map(|feed| Some((feed.entry()?, feed.balanced_acks(), feed.saved_log())));
+        let removed = self.acks_without_feed.iter().filter_map(|(key, (acks, log))| {
+            Some((self.mirror_entries_without_feed.get(key)?, acks, *log))
         });
         routed.extend(SavedAcks::encode(running.chain(removed)));
         let source = key.clone();
@@ -152,7 +152,7 @@ impl ShardSource {
         let mut entries = Vec::new();
         feed.append_state_entry(&mut entries, &mut self.routed_entries_without_feed);
         if let (AnyFeed::Mirror(feed), [entry]) = (&feed, &entries[..]) {
-            let kept = (feed.balanced_acks().clone(), feed.backlog());
+            let kept = (feed.balanced_acks().clone(), feed.saved_log());
             self.acks_without_feed.insert(partition_key(entry), kept);
         }
         self.keep_entries_without_feed(entries);
@@ -166,8 +166,8 @@ impl ShardSource {
     /// Hands the state file entry that was kept for a partition without a feed to that partition's
     /// new feed. If the partition had a feed on this shard before, the kept entry is newer than the
     /// one that the control thread read at start-up, and replaces it. The result is then the acks
-    /// and the backlog that belong to the kept entry.
-    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) -> Option<AcksAndBacklog> {
+    /// and the log that belong to the kept entry.
+    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) -> Option<AcksAndLog> {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
         let acks = self.acks_without_feed.remove(&key);

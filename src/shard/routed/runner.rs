@@ -453,6 +453,10 @@ impl SourceRunner {
                 self.restart_backoff.reset();
             }
             Action::CompareNodes(cluster) => ctx.conns.clusters.handle_roster(&cluster, true),
+            Action::CompareStarts { cluster, topic, partition } => {
+                let message = ShardMessage::CompareStarts { cluster, topic, partition };
+                ctx.outputs.push(Output::ToControl(message));
+            }
             Action::NewEpoch => {
                 self.report_checkpointed_messages();
                 self.delivery.begin_epoch(ctx);

@@ -38,6 +38,9 @@ const WORDS: [(FactKind, &str); 10] = [
     (FactKind::Departures, "departures"),
 ];
 
+/// The name of the tagged record that holds the `append_times` of all starts.
+const APPEND_TIMES: [&str; 4] = ["", "append_times", "", ""];
+
 type TopicPairNames = [String; 4];
 type StartsAndStops = (Vec<(TopicPairNames, TopicStart)>, Vec<(TopicPairNames, Option<u32>, Stop)>);
 
@@ -84,7 +87,7 @@ impl Fact {
     fn to_stored(&self) -> StoredFact {
         let start = |seen_at, created_at: Option<u64>, offsets| {
             let found = created_at.map(|created_at| (created_at, 0));
-            StoredFact::Start(TopicStart { seen_at, found, initial_offset: String::new(), offsets })
+            StoredFact::Start(TopicStart { seen_at, found, offsets, ..TopicStart::default() })
         };
         match self {
             Fact::FirstListing(at) | Fact::Retired(at) => start(*at, None, BTreeMap::new()),
@@ -164,6 +167,15 @@ impl ControlState {
                 }
             }
         }
+        let dated = self.starts.iter().filter(|(_, start)| !start.append_times.is_empty());
+        let times: Vec<_> =
+            dated.map(|(topic, start)| (names(topic), &start.append_times)).collect();
+        if !times.is_empty() {
+            tagged.push(TaggedRecord {
+                name: APPEND_TIMES.map(String::from),
+                content: to_bytes(&times),
+            });
+        }
         let starts = starts.into_iter().map(|(topic, start)| (names(&topic), start));
         let stops = self.stops.iter().map(|((topic, p), stop)| (names(topic), *p, stop.clone()));
         let body: StartsAndStops = (starts.collect(), stops.collect());
@@ -198,7 +210,11 @@ impl ControlState {
             }
         }
         for TaggedRecord { name, content } in tagged {
-            if let Some(key) = FactKey::from_reserved_name(&pair(name))
+            if name == APPEND_TIMES {
+                for (topic, times) in postcard::from_bytes::<Vec<(TopicPairNames, _)>>(&content)? {
+                    state.starts.entry(pair(topic)).and_modify(|start| start.append_times = times);
+                }
+            } else if let Some(key) = FactKey::from_reserved_name(&pair(name))
                 && let Some(fact) = Fact::from_tagged(key.kind, &content)?
             {
                 state.facts.insert(key, fact);

@@ -98,6 +98,17 @@ variants! {
         "if all its messages are new, or you accept repeats, copy the whole partition after the \
          old messages: run `tidegate state reset --config <config> --source <source> --topic \
          <topic> --partition <partition> --append`<start>";
+    /// [`HISTORY_CHANGED`] of an older topic, which the policy `follow` takes for no recreation.
+    OLDER_UPSTREAM_TOPIC = HISTORY_CHANGED,
+        "<topic> on <from> is older than the one that was copied" =>
+        "check that the addresses of <from> lead to the right cluster; the copy continues by \
+         itself when its topic is back",
+        if ExactCopy "if <from> was restored from a backup, continue where both sides agree: run \
+         `tidegate state rebuild --config <config> --source <source> --topic <topic> \
+         --accept-tail auto`<start>",
+        "if the topic was renamed into place, copy all of its messages after the old ones: run \
+         `tidegate state reset --config <config> --source <source> --topic <topic> \
+         --append`<start>";
     /// This and the next one are for a new topic whose polls a deleted topic still answers.
     UPSTREAM_REMOVING = WAITING_UPSTREAM,
         "<from> still returns messages that were deleted there" =>

@@ -3,7 +3,7 @@
 //! them after a crash and they never had any.
 //!
 //! ```text
-//! the log begins ─┬─ above the cursor ─▶ a gap, if a second connection shows the same
+//! the log begins ─┬─ above the cursor ─▶ a gap, if a second connection and a majority agree
 //!                 └─ below it ─▶ oldest message ─▶ last one read ─┬─ equal ─▶ jump again ─▶ a hole
 //!                                                                 └─ gone ──▶ another history
 //! ```
@@ -15,13 +15,16 @@ use std::ops::ControlFlow::Continue;
 
 use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
-use crate::fanout::dispatch::Writer;
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::ingest::holes::is_first_after_crash;
+use crate::ingest::log_identity::ShownLog;
 use crate::shard::mirror::buffers::{FeedBuffers, MAX_QUERY_REPLY_BYTES};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
-use crate::shard::mirror::parts::{FeedConfig, Flow, PartitionQuery, describe_offset, fail};
+use crate::shard::mirror::history::shown_log;
+use crate::shard::mirror::parts::{
+    FeedConfig, Flow, MirrorFeedComponents, PartitionQuery, describe_offset, fail,
+};
 use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -46,7 +49,8 @@ enum OffsetJumpQuery {
 /// or a hole.
 #[derive(Clone, Copy, Debug)]
 enum ExplainedOffsetJump {
-    Gap(u64),
+    /// The second offset is where the log begins.
+    Gap(u64, u64),
     Hole(u64),
 }
 
@@ -54,8 +58,8 @@ enum ExplainedOffsetJump {
 pub(crate) enum JumpFinding {
     /// The poller has nothing to do. The detector has taken note of the reply.
     None,
-    /// Upstream has lost the last message that was read, as this detail says.
-    OtherHistory(String),
+    /// The reply lacks the last message that was read, and retention cannot explain that.
+    LacksLastMessage(ShownLog),
     /// The reply contradicts an earlier one, as this detail says.
     Contradiction(String),
     /// The log begins at this offset, above the reader's cursor.
@@ -137,14 +141,15 @@ impl GapDetector {
         let end = end_of_empty_reply(polled);
         let is_all_read =
             upstream.history.message_count() <= cursor.saturating_sub(self.log_start_offset);
+        let without_expiry = |from| ShownLog {
+            may_have_expired: false,
+            ..shown_log(from, cursor, polled, &records)
+        };
         match self.query {
             OffsetJumpQuery::Earliest
                 if first == Some(found) && crash_lost_all_messages(upstream, checkpoint, found) =>
             {
-                return JumpFinding::OtherHistory(format!(
-                    "the log begins at offset {found} as after a crash, and retention cannot have \
-                     removed the messages that were read below {cursor}"
-                ));
+                return JumpFinding::LacksLastMessage(without_expiry(0));
             }
             OffsetJumpQuery::Earliest => return self.handle_log_start(upstream, found, first, end),
             OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
@@ -160,10 +165,7 @@ impl GapDetector {
                 if message.map(|message| (message.offset, fingerprint(&message)))
                     != Some((offset, expected))
                 {
-                    return JumpFinding::OtherHistory(format!(
-                        "the log skips to offset {found}, and the message that was read at offset \
-                         {offset} is gone"
-                    ));
+                    return JumpFinding::LacksLastMessage(without_expiry(offset));
                 }
                 self.schedule_next_query(found, OffsetJumpQuery::Again);
             }
@@ -243,7 +245,7 @@ impl GapDetector {
         }
         self.unconfirmed_gap_cursor = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if upstream.history.retention_may_have_removed() {
+            if upstream.history.topic().retention_may_have_removed() {
                 checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
@@ -263,21 +265,21 @@ impl GapDetector {
             (_, InitialOffset::Latest) => upstream.reader.reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
-        self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to));
+        self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to, earliest));
         Continue(())
     }
 
     /// Moves the position over the gap or hole that was found, once every message before it has
     /// been acked. Returns whether it has done so, and thereby changed the offset map.
-    pub fn skip_when_acked(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        writer: &Writer,
-        ctx: &Ctx<'_>,
-    ) -> bool {
+    pub fn skip_when_acked(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
+        let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
+        let writer = &destination.writer;
         let end = writer.next_offset();
         match self.jump_to_skip.take_if(|_| writer.is_empty()) {
-            Some(ExplainedOffsetJump::Gap(to)) => checkpoint.skip_as_gap(ctx, to, end),
+            Some(ExplainedOffsetJump::Gap(to, log_start)) => {
+                checkpoint.skip_as_gap(ctx, to, end);
+                upstream.history.handle_log_start(log_start);
+            }
             Some(ExplainedOffsetJump::Hole(to)) => checkpoint.continue_at(to, end),
             None => return false,
         }
@@ -298,5 +300,5 @@ fn crash_lost_all_messages(
     has_read
         && earliest > upstream.reader.cursor()
         && is_first_after_crash(earliest)
-        && !upstream.history.retention_may_have_removed()
+        && !upstream.history.topic().retention_may_have_removed()
 }

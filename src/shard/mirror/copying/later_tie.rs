@@ -11,6 +11,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use crate::batch::Fingerprint;
+use crate::ingest::log_identity::KnownLog;
 use crate::sabotage::UnitSabotage;
 use crate::shard::mirror::buffers::FeedBuffers;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
@@ -20,15 +21,19 @@ use crate::shard::mirror::resuming::compare::{MAX_COMPARED_BYTES, last_message_l
 /// Whether the last copied message can be polled while records are held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnchorSize {
-    /// The feed has copied no message.
+    /// The feed knows no message before its position.
     None,
     Fits,
     TooLarge,
 }
 
 impl AnchorSize {
-    pub fn of(checkpoint: &MirrorCheckpoint, buffers: &FeedBuffers) -> AnchorSize {
-        match checkpoint.state_entry().last {
+    pub fn of(
+        known: &KnownLog,
+        checkpoint: &MirrorCheckpoint,
+        buffers: &FeedBuffers,
+    ) -> AnchorSize {
+        match known.witness.message.filter(|message| message.offset < known.end) {
             None => AnchorSize::None,
             // The oversize permit has room for one message only.
             Some(_) if buffers.has_oversize_permit() => AnchorSize::TooLarge,
@@ -52,7 +57,6 @@ pub(crate) struct LaterTie {
     /// Whether a poll without a tie was sent after the latest lookup.
     is_lookup_too_early: bool,
     awaited: Option<AwaitedProof>,
-    pub is_anchor_poll_in_flight: bool,
     /// The first message of the reply that was dropped for a resume.
     dropped_head: Option<Fingerprint>,
 }
@@ -105,9 +109,13 @@ impl LaterTie {
         Continue(())
     }
 
+    /// The held records are in doubt, so their proof begins again with a lookup.
+    pub fn restart_proof(&mut self) {
+        self.awaited = self.awaited.and(Some(AwaitedProof::Lookup));
+    }
+
     /// The poll of the anchor has shown no other message in its place.
     pub fn handle_anchor(&mut self) {
-        self.is_anchor_poll_in_flight = false;
         self.awaited.take_if(|awaited| *awaited == AwaitedProof::Anchor);
     }
 }

@@ -8,6 +8,10 @@ use super::bad_record::BadRecordCause;
 use super::bottleneck::FeedWaitCause;
 use super::gap::{GapDetector, JumpFinding};
 use super::later_tie::{AnchorSize, AwaitedProof, LaterTie};
+use super::probe::{
+    self, LogProbe, ProbeOutcome, handle_contradiction, message_below_start, offset_below_start,
+    shown_message,
+};
 use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
 use super::throttle::PollByteDemand;
@@ -17,16 +21,15 @@ use crate::fanout::dispatch::Writer;
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo, Verify};
-use crate::ingest::anchor::{Tie, begins_with};
+use crate::ingest::anchor::Tie;
 use crate::ingest::history::fingerprint;
 use crate::ingest::iggy::{Outcome, PollRequest, Reader};
-use crate::sabotage::{self, Sabotage};
+use crate::ingest::log_identity::KnownLog;
 use crate::shard::event::Failure;
-use crate::shard::mirror::buffers::{FeedBuffers, MAX_QUERY_REPLY_BYTES};
-use crate::shard::mirror::checkpoint::MirrorCheckpoint;
-use crate::shard::mirror::copy_state::CopyState;
+use crate::shard::mirror::buffers::FeedBuffers;
+use crate::shard::mirror::history::shown_log;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail, retry_later,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail,
 };
 use crate::shard::mirror::rtt::RttEstimator;
 use crate::shard::mirror::upstream::Upstream;
@@ -35,7 +38,6 @@ use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::statefile::LastMessage;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 
@@ -79,9 +81,7 @@ pub(crate) struct FeedPoller {
     /// Whether the next message is too large for the shard's buffers, so that the feed needs the
     /// oversize permit.
     needs_oversize_permit: bool,
-    /// The cursor at which a poll has returned another previous message than the one read earlier.
-    /// The feed acts on this only if a new connection shows the same.
-    unconfirmed_mismatch_cursor: Option<u64>,
+    probe: LogProbe,
     /// The bytes of the latest reply, which predict those of the next if no backlog is known.
     latest_reply_bytes: u64,
 }
@@ -90,7 +90,7 @@ impl FeedPoller {
     /// Forgets the lookup and the queries in flight, whose replies will not be used.
     pub fn forget_queries(&mut self) {
         self.is_lookup_in_flight = false;
-        self.later_tie.is_anchor_poll_in_flight = false;
+        self.probe.forget_request();
         self.gap_detector.set_unexplained_jump(None);
     }
 
@@ -100,6 +100,7 @@ impl FeedPoller {
         self.gap_detector.forget_gap();
         self.read_ahead.stop();
         self.later_tie.stop();
+        self.probe = LogProbe::default();
     }
 
     /// Prepares the poller when the feed enters the copy phase at `position`.
@@ -140,8 +141,7 @@ impl FeedPoller {
     /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
     /// offsets, is investigated before more messages are read.
     pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        if self.gap_detector.skip_when_acked(&mut parts.checkpoint, &parts.destination.writer, ctx)
-        {
+        if self.gap_detector.skip_when_acked(parts, ctx) {
             parts.seek_reader_to_position(None);
             return Break(FeedTransition::SaveBeforeSend);
         }
@@ -153,8 +153,9 @@ impl FeedPoller {
         match self.later_tie.awaited().filter(|_| is_up) {
             Some(AwaitedProof::Lookup) => self.look_up_topic(parts, ctx),
             Some(AwaitedProof::Anchor) => {
-                let query = self.next_anchor_query(&parts.checkpoint, &mut parts.buffers, ctx);
-                query.into_iter().for_each(|query| parts.send_query(ctx, query));
+                let witness = parts.upstream.history.known_log(&parts.checkpoint).witness;
+                let from = witness.message.map_or(0, |message| message.offset);
+                self.probe.send(parts, ctx, PollFrom::Offset(from));
                 return Continue(());
             }
             None => {}
@@ -173,6 +174,8 @@ impl FeedPoller {
             }
         } else if !parts.upstream.is_topic_verified() {
             self.look_up_topic(parts, ctx);
+        } else if self.probe.wants_first_message() {
+            self.probe.send(parts, ctx, PollFrom::First);
         } else if let Some((offset, detail)) = self.unreadable_record.corrupt_record() {
             if parts.destination.writer.is_empty() {
                 ctx.request_turn_at(Some(ctx.now.mono));
@@ -213,47 +216,21 @@ impl FeedPoller {
         }
     }
 
-    /// The poll of the last copied message, unless it is in flight or has to wait for memory.
-    fn next_anchor_query(
-        &mut self,
-        checkpoint: &MirrorCheckpoint,
-        buffers: &mut FeedBuffers,
-        ctx: &mut Ctx<'_>,
-    ) -> Option<PartitionQuery> {
-        let from = PollFrom::Offset(checkpoint.state_entry().last?.offset);
-        let is_due = !self.later_tie.is_anchor_poll_in_flight
-            && buffers.borrow_for_query(ctx, MAX_QUERY_REPLY_BYTES);
-        self.later_tie.is_anchor_poll_in_flight |= is_due;
-        is_due.then(|| PartitionQuery::single_message(RequestPurpose::Earliest, from))
+    pub fn is_probing(&self) -> bool {
+        self.probe.is_in_flight()
     }
 
-    /// Handles the reply to that poll.
-    pub fn handle_anchor_reply(
+    pub fn handle_probe_reply(
         &mut self,
-        copy: &mut CopyState<'_>,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow {
-        let records = polled.scan(Verify::Full).unwrap_or_default();
-        if let Some(LastMessage { offset, fingerprint }) = copy.checkpoint.state_entry().last
-            && begins_with(&records, offset, fingerprint) == Some(false)
-        {
-            let detail =
-                format!("offset {offset} holds another message than the one copied from there");
-            copy.history.handle_lost_messages(copy.checkpoint, ctx, detail)?;
-            return Break(FeedTransition::ResumeAgain);
+        match self.probe.handle_reply(parts, ctx, polled)? {
+            Some(ProbeOutcome::SameLog) => self.later_tie.handle_anchor(),
+            Some(_) => self.later_tie.restart_proof(),
+            None => {}
         }
-        self.later_tie.handle_anchor();
-        Continue(())
-    }
-
-    fn handle_anchor_failure(&mut self, failure: &Failure) -> Flow {
-        if !matches!(failure, Failure::TooLarge { .. }) {
-            let detail = describe_failure(RequestPurpose::Earliest, failure);
-            return retry_later(reason::WAITING_UPSTREAM, detail);
-        }
-        // A message that is too large is a later one, because retention has removed the anchor.
-        self.later_tie.handle_anchor();
         Continue(())
     }
 
@@ -491,7 +468,10 @@ impl FeedPoller {
             parts.upstream.throttle.handle_poll();
         }
         let expected = self.expected_bytes(&parts.upstream.reader, poll);
-        let PollRequest { from, count, reserve } = poll;
+        let PollRequest { mut from, count, reserve } = poll;
+        if let Some(offset) = offset_below_start(&parts.upstream) {
+            from = PollFrom::Offset(offset);
+        }
         match since {
             Some(time) => parts.poll_since(ctx, time, count, reserve),
             None => {
@@ -537,18 +517,29 @@ impl FeedPoller {
         if !is_same && self.sends_queue_first(&parts.destination.writer) {
             return Continue(());
         }
-        parts.copy().check_upstream(ctx, info)?;
+        parts.upstream.history.check_lookup(&mut parts.checkpoint, ctx, info)?;
         parts.upstream.mark_topic_verified();
+        let known = parts.upstream.history.known_log(&parts.checkpoint);
         let first = parts.destination.writer.first_queued_message();
-        if let Some(first) = first.as_ref().filter(|_| !self.later_tie.is_lookup_too_early()) {
-            parts.upstream.history.check_backlog_head(&mut parts.checkpoint, first)?;
+        let head = first.as_ref().map(|first| (first.offset, fingerprint(first)));
+        if let Some(head) = head.filter(|head| self.holds_witness(&known, head.0))
+            && probe::judge(parts, ctx, &known, shown_message(head))? != ProbeOutcome::SameLog
+        {
+            return Continue(());
         }
-        let anchor = AnchorSize::of(&parts.checkpoint, &parts.buffers);
-        self.later_tie.handle_same_topic(anchor, first.as_ref().map(fingerprint))?;
+        let anchor = AnchorSize::of(&known, &parts.checkpoint, &parts.buffers);
+        self.later_tie.handle_same_topic(anchor, head.map(|(_, message)| message))?;
         if parts.upstream.reader.not_ready_since().is_none() {
             parts.set_status(ctx, reason::RUNNING, "");
         }
         Continue(())
+    }
+
+    /// Whether the held records begin at the witness, and a lookup has followed their poll.
+    fn holds_witness(&self, known: &KnownLog, first_offset: u64) -> bool {
+        self.later_tie.holds_records()
+            && !self.later_tie.is_lookup_too_early()
+            && known.witness.message.is_some_and(|message| message.offset == first_offset)
     }
 
     /// Handles the reply to a query that explains a jump in the offsets.
@@ -558,7 +549,7 @@ impl FeedPoller {
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow {
-        let MirrorFeedComponents { config, upstream, checkpoint, buffers, .. } = parts;
+        let MirrorFeedComponents { upstream, checkpoint, buffers, .. } = parts;
         let had_jump = self.gap_detector.has_unexplained_jump();
         let finding = self.gap_detector.handle_reply(upstream, checkpoint, polled);
         if had_jump && !self.gap_detector.has_unexplained_jump() {
@@ -567,19 +558,36 @@ impl FeedPoller {
         }
         match finding {
             JumpFinding::None => {}
-            JumpFinding::OtherHistory(detail) => {
-                self.handle_last_message_mismatch(upstream, checkpoint, ctx, detail)?
-            }
+            JumpFinding::LacksLastMessage(shown) => handle_contradiction(parts, ctx, shown)?,
             JumpFinding::Contradiction(detail) => parts.reject_reply(ctx, detail),
-            JumpFinding::BeginsAt(first) => {
-                if checkpoint.state_entry().last.is_none() {
-                    upstream.history.known_end.set_backlog_head(polled);
-                }
-                self.gap_detector
-                    .handle_expired_offsets(config, upstream, checkpoint, ctx, first)?
-            }
+            JumpFinding::BeginsAt(start) => self.handle_log_start(parts, ctx, start, polled)?,
         }
         Continue(())
+    }
+
+    /// Handles a log that begins at `start`, above the cursor. `first` has its first message.
+    fn handle_log_start(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        start: u64,
+        first: &Polled,
+    ) -> Flow {
+        let known = probe::log_read(parts);
+        let shown = shown_log(0, known.end, first, &first.scan(Verify::Full).unwrap_or_default());
+        if probe::judge(parts, ctx, &known, shown)? != ProbeOutcome::SameLog {
+            return Continue(());
+        }
+        if let Some((reason, detail)) =
+            parts.upstream.history.node().doubt_start(ctx, &known, start)
+        {
+            parts.set_status(ctx, reason, detail);
+            parts.upstream.reader.sleep_until(ctx.now.mono + SHORT_LOG_POLL_PAUSE);
+            return Continue(());
+        }
+        let MirrorFeedComponents { config, upstream, checkpoint, .. } = parts;
+        upstream.history.adopt_witness(checkpoint, shown.first);
+        self.gap_detector.handle_expired_offsets(config, upstream, checkpoint, ctx, start)
     }
 
     /// Handles the reply to a poll. New records go to the writer's queue.
@@ -595,7 +603,11 @@ impl FeedPoller {
         let answered = polled.partition;
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
-        let outcome = if answered == asked {
+        let below_start = message_below_start(&parts.upstream, &polled);
+        let outcome = if answered == asked && below_start.is_some() {
+            parts.upstream.reader.unanswered();
+            Outcome::OtherHistory(String::new())
+        } else if answered == asked {
             parts.upstream.reader.handle_reply(now, polled, ctx.reply_verification.take())
         } else {
             Outcome::Wrong(format!(
@@ -636,9 +648,10 @@ impl FeedPoller {
             Outcome::Jump { found } => self.gap_detector.set_unexplained_jump(Some(found)),
             Outcome::Wrong(detail) => parts.reject_reply(ctx, detail),
             Outcome::OtherHistory(_) if self.sends_queue_first(&parts.destination.writer) => {}
-            Outcome::OtherHistory(why) => {
-                let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
-                self.handle_last_message_mismatch(upstream, checkpoint, ctx, why)?
+            Outcome::OtherHistory(_) => {
+                let shown =
+                    below_start.or(parts.upstream.reader.other_message().map(shown_message));
+                shown.map_or(Continue(()), |shown| handle_contradiction(parts, ctx, shown))?
             }
             Outcome::Bad(error) => {
                 let MirrorFeedComponents { upstream, checkpoint, bad_records, .. } = parts;
@@ -650,33 +663,15 @@ impl FeedPoller {
     }
 
     fn report_running(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) {
-        self.unconfirmed_mismatch_cursor = None;
+        if !self.later_tie.holds_records() {
+            parts.upstream.history.handle_same_log(&parts.checkpoint);
+            self.probe.handle_same_log();
+        }
         parts.backoff.reset();
         parts.set_status(ctx, reason::RUNNING, "");
     }
 
-    /// Handles a poll that returned another message at the offset of the last one read. The feed
-    /// reconnects and polls again before it concludes anything, to rule out damage in transit.
-    fn handle_last_message_mismatch(
-        &mut self,
-        upstream: &mut Upstream,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-        detail: String,
-    ) -> Flow {
-        let cursor = upstream.reader.cursor();
-        if self.unconfirmed_mismatch_cursor.replace(cursor) != Some(cursor) {
-            checkpoint.record_error(detail);
-            upstream.close(ctx);
-            return Continue(());
-        }
-        upstream.history.handle_lost_messages(checkpoint, ctx, detail)?;
-        self.unconfirmed_mismatch_cursor = None;
-        Break(FeedTransition::ResumeAgain)
-    }
-
-    /// Handles a log that is shorter than before or withholds messages. The server may be starting,
-    /// so the feed waits for `reset_grace` before it concludes that messages were lost.
+    /// Handles a log that is shorter than before or withholds messages. The server may be starting.
     fn handle_not_ready(
         &mut self,
         parts: &mut MirrorFeedComponents,
@@ -685,21 +680,18 @@ impl FeedPoller {
     ) -> Flow {
         let now = ctx.now.mono;
         let since = parts.upstream.reader.not_ready_since().unwrap_or(now);
-        let (reason, detail) = parts.upstream.history.describe_lagging_node(ctx, since, detail);
-        let is_lasting = now.since(since) >= parts.config.plan.reset_grace
-            || sabotage::is(Sabotage::EmptyAnswerIsReset);
         let end = parts.upstream.reader.reported_end();
-        if is_lasting && end > parts.upstream.reader.cursor() {
+        if end < parts.upstream.reader.cursor() {
+            if !self.sends_queue_first(&parts.destination.writer) {
+                self.probe.handle_short_log(parts, ctx)?;
+            }
+        } else if now.since(since) >= parts.config.plan.reset_grace {
             // Retention or a crash may have removed the messages. A query for the start of the log
             // will show which.
             self.gap_detector.set_unexplained_jump(Some(end));
             return Continue(());
         }
-        let cursor = parts.upstream.reader.cursor();
-        if is_lasting && parts.upstream.history.is_short_log_conclusive(ctx, since, cursor) {
-            parts.upstream.history.handle_lost_messages(&mut parts.checkpoint, ctx, detail)?;
-            return Break(FeedTransition::ResumeAgain);
-        }
+        let (reason, detail) = parts.upstream.history.node().describe_doubt(ctx, since, detail);
         if !parts.health.has_reason(reason) {
             parts.checkpoint.record_error(detail.clone());
         }
@@ -719,8 +711,11 @@ impl FeedPoller {
         failure: &Failure,
     ) -> Flow {
         parts.checkpoint.record_error(describe_failure(purpose, failure));
-        if purpose == RequestPurpose::Earliest && self.later_tie.is_anchor_poll_in_flight {
-            return self.handle_anchor_failure(failure);
+        if purpose == RequestPurpose::Earliest && self.probe.is_in_flight() {
+            if self.probe.handle_failure(failure)? {
+                self.later_tie.handle_anchor();
+            }
+            return Continue(());
         }
         let is_poll = purpose == RequestPurpose::Poll;
         if is_poll {
@@ -767,7 +762,7 @@ impl FeedPoller {
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
             // The lookup below shows whether a topic of a pattern was merely deleted.
-            let is_discovered = parts.upstream.history.absence.is_discovered;
+            let is_discovered = parts.upstream.history.topic().is_discovered();
             if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
                 parts.set_status(ctx, reason, detail);
             }

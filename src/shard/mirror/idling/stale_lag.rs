@@ -13,9 +13,8 @@ use crate::batch::{FeedId, SourceKey};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Request, TopicInfo, Verify};
-use crate::ingest::anchor::begins_with;
-use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::Wake;
+use crate::shard::mirror::history::shown_log;
 use crate::shard::mirror::parts::{FeedConfig, MirrorFeedComponents, PartitionQuery};
 use crate::shard::mirror::resuming::compare::last_message_len;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
@@ -113,18 +112,11 @@ impl StaleLagLookups {
         for id in feeds {
             let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
             let feed = feed.as_idle_feed_view();
-            if info.partition(feed.parts.config.partition).is_some() {
-                feed.parts.upstream.history.absence.restart();
-            }
             let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
             let known = checkpoint
                 .entry_with_position()
                 .map_or(upstream.history.topic_created_at(), |entry| entry.upstream_created_at);
-            let nodes = cx.conns.nodes(upstream.conn());
-            let may_lag = info.created_at < known && nodes.is_none_or(Nodes::are_several);
-            if known != info.created_at && !may_lag && !feed.is_copying {
-                feed.parts.upstream.history.handle_other_topic(info.created_at);
-            } else if known == info.created_at
+            if known == info.created_at
                 && has_stale_lag(&feed, cx.now)
                 && let Some(row) = info.partition(config.partition)
             {
@@ -133,7 +125,7 @@ impl StaleLagLookups {
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
                 let end = reader.reported_end();
-                let has_risen = feed.parts.upstream.history.known_end.confirm_by_lookup(end);
+                let has_risen = feed.parts.upstream.history.handle_idle_end(end);
                 feed.parts.track_progress(cx.now, false);
                 if end > feed.parts.checkpoint.position() {
                     // The feed saves the end of its backlog in its turn.
@@ -143,7 +135,7 @@ impl StaleLagLookups {
                 }
             }
         }
-        Self::account_for_lookup(cx, feeds, Some(info));
+        Self::show_lookup(cx, feeds, Some(info));
         if !self.queued_requests.is_empty() {
             self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
         }
@@ -151,50 +143,39 @@ impl StaleLagLookups {
 
     /// Shows a lookup to those `feeds` of its topic that do not copy, and gives them a turn if a
     /// log may have ended.
-    pub fn account_for_lookup(
-        cx: &mut IdleMonitorCtx<'_>,
-        feeds: &[FeedId],
-        info: Option<&TopicInfo>,
-    ) {
+    pub fn show_lookup(cx: &mut IdleMonitorCtx<'_>, feeds: &[FeedId], info: Option<&TopicInfo>) {
         for id in feeds {
             let feed = cx.feeds.mirror_mut(*id).map(|feed| feed.as_idle_feed_view());
             let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { continue };
             let history = &mut parts.upstream.history;
-            if !history.absence.is_topic_deleted
-                && info.is_none_or(|info| info.created_at == history.topic_created_at())
-            {
-                history.account_for_lookup(cx.now, cx.conns, &parts.checkpoint, info);
-                cx.ready_feeds.extend(history.may_have_ended().then_some(*id));
-            }
+            history.handle_idle_lookup(&parts.checkpoint, cx.conns, info, cx.now);
+            cx.ready_feeds.extend(history.may_have_ended().then_some(*id));
         }
     }
 
-    /// Takes the reply to the poll of a feed's anchor. A reply without that offset proves nothing,
-    /// because retention may have removed the message.
+    /// Takes the reply to the poll of a feed's witness.
     pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
-        let Some(IdleFeedView { parts, is_copying: false, .. }) = cx.feed(id) else { return };
+        let feed = cx.feeds.mirror_mut(id).map(|feed| feed.as_idle_feed_view());
+        let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
-        let known_end = &mut parts.upstream.history.known_end;
-        let end = polled.current_offset.saturating_add(1);
-        let Some(anchor) = parts.checkpoint.state_entry().last else {
-            known_end.set_backlog_head(polled);
-            return cx.ready_feeds.push_back(id);
-        };
-        match begins_with(&records, anchor.offset, anchor.fingerprint) {
-            Some(true) => known_end.confirm_by_read(end),
-            Some(false) => known_end.handle_other_log(end),
-            None => {}
-        }
+        let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
+        parts.upstream.history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
+        cx.ready_feeds.push_back(id);
     }
 }
 
-/// The poll for the last copied message, unless its reply might not fit. A feed that has none polls
-/// the first message of its backlog.
+/// The poll of the witness, unless its reply might not fit.
 fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
     let fits = last_message_len(&parts.checkpoint) <= MAX_TOPIC_REPLY_BYTES / 2;
-    let entry = parts.checkpoint.entry_with_position().filter(|_| fits)?;
-    let from = PollFrom::Offset(entry.last.map_or(entry.position, |last| last.offset));
+    parts.checkpoint.entry_with_position().filter(|_| fits)?;
+    let from = PollFrom::Offset(probe_offset(parts));
     Some(parts.config.poll_request(PartitionQuery::single_message(RequestPurpose::Poll, from)))
+}
+
+/// A feed that has no witness polls the first message of its backlog, which becomes one.
+fn probe_offset(parts: &MirrorFeedComponents) -> u64 {
+    let known = parts.upstream.history.known_log(&parts.checkpoint);
+    known.witness.probe_offset().unwrap_or(known.end)
 }
 
 /// Whether the feed's reported lag is out of date, because the feed has not polled lately although
@@ -204,6 +185,6 @@ fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
     let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
     !feed.is_caught_up_and_idle()
         && !is_renewing
-        && !feed.parts.upstream.history.absence.is_topic_deleted
+        && !feed.parts.upstream.history.topic().is_deleted()
         && now.since(reader.replied_at()) >= LAG_STALE_AFTER
 }

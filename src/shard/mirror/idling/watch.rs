@@ -312,7 +312,7 @@ impl IdleTopicMonitors {
         match reply {
             _ if cx.draining => {}
             Ok(Reply::Topic(Some(info))) => self.stale_lags.handle_lookup(cx, &feeds, &info),
-            Ok(Reply::Topic(None)) => StaleLagLookups::account_for_lookup(cx, &feeds, None),
+            Ok(Reply::Topic(None)) => StaleLagLookups::show_lookup(cx, &feeds, None),
             Ok(Reply::Polled(polled)) => StaleLagLookups::handle_anchor(cx, to.feed, &polled),
             _ => {}
         }

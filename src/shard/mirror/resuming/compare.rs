@@ -2,24 +2,24 @@
 //!
 //! ```text
 //! destination's last 16 ─▶ the same messages upstream ─┬─ equal ────────────▶ go on
-//!                                                      ├─ different ────────▶ diverged
+//!                                                      ├─ different ────────▶ the judge
 //!                                                      └─ gone (retention) ─▶ saved fingerprint
 //! ```
 //!
 //! If the destination has a new hole, the messages before it are compared first, and then those
 //! after it.
 
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 
 use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::anchor::begins_with;
-use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
+use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::log_identity::{KnownLog, Probe, ShownLog, Verdict};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
-use crate::shard::mirror::history::UpstreamHistory;
+use crate::shard::mirror::history::{UpstreamHistory, shown_log};
 use crate::shard::mirror::parts::{
-    Flow, PartitionQuery, records_of, report_and_recheck, retry_later,
+    FeedTransition, Flow, PartitionQuery, records_of, report_and_recheck, retry_later,
 };
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -44,10 +44,8 @@ pub(crate) enum ComparisonOutcome {
     Repeat,
     /// The destination holds messages that were not copied from upstream.
     Diverged(String),
-    /// Upstream holds other messages than those that were copied from it.
-    OtherHistory(String),
-    /// Upstream's log has ended below the copied messages for `reset_grace`.
-    HistoryLost(String),
+    /// Upstream no longer has the log that was copied.
+    LogEnded(String),
 }
 
 impl ComparisonOutcome {
@@ -78,8 +76,26 @@ pub(crate) struct LogTailComparison {
     compares_only_last_message: bool,
     /// Offsets and fingerprints of the destination's last messages, ascending.
     destination_tail: Vec<(u64, Fingerprint)>,
-    /// A difference between the logs, while upstream is polled for the last saved message.
-    unexplained_difference: Option<String>,
+    probe: Option<UpstreamProbe>,
+}
+
+/// A poll that asks whether upstream still has the copied log, after the logs have differed.
+#[derive(Debug)]
+struct UpstreamProbe {
+    /// The offset of the witness, or `None` for the log's first message.
+    from: Option<u64>,
+    /// The log is expected to reach this offset.
+    end: u64,
+    may_have_expired: bool,
+    /// How the logs differ.
+    detail: String,
+}
+
+impl UpstreamProbe {
+    fn query(&self) -> ComparisonOutcome {
+        let from = self.from.map_or(PollFrom::First, PollFrom::Offset);
+        ComparisonOutcome::poll(RequestPurpose::CompareUpstream, from, 1)
+    }
 }
 
 impl LogTailComparison {
@@ -100,7 +116,7 @@ impl LogTailComparison {
             map: checkpoint.map().clone(),
             compares_only_last_message: is_last_only,
             destination_tail: Vec::new(),
-            unexplained_difference: None,
+            probe: None,
         };
         let expected_end = checkpoint.expected_destination_end().unwrap_or(0);
         let outcome = match tail.hole {
@@ -222,16 +238,13 @@ impl LogTailComparison {
             RequestPurpose::CompareDownstream => {
                 self.handle_destination_messages(checkpoint, polled, &records)?
             }
-            RequestPurpose::CompareUpstream => match self.unexplained_difference.take() {
-                Some(detail) => explain_by_anchor(checkpoint, polled, &records, detail),
+            RequestPurpose::CompareUpstream => match self.probe.take() {
+                Some(probe) => {
+                    let shown = shown_log(probe.from.unwrap_or(0), probe.end, polled, &records);
+                    self.judge(checkpoint, history, ctx, probe, shown)?
+                }
                 None => {
-                    let outcome =
-                        self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?;
-                    if history.follows_changes() {
-                        self.poll_anchor_if_diverged(checkpoint, outcome)
-                    } else {
-                        outcome
-                    }
+                    self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?
                 }
             },
             _ if !self.lacks_only_copied_message(checkpoint) => {
@@ -249,28 +262,6 @@ impl LogTailComparison {
             }
         };
         Continue(self.start_next_part(checkpoint, outcome))
-    }
-
-    /// After a crash of the daemon or the destination, the compared messages may not include the
-    /// saved one. Only that message shows whether it is upstream that has changed.
-    fn poll_anchor_if_diverged(
-        &mut self,
-        checkpoint: &MirrorCheckpoint,
-        outcome: ComparisonOutcome,
-    ) -> ComparisonOutcome {
-        let has_moved =
-            self.upstream_end_offset != checkpoint.position() && self.tail.hole.is_none();
-        match (outcome, checkpoint.state_entry().last) {
-            (ComparisonOutcome::Diverged(detail), Some(anchor)) if has_moved => {
-                self.unexplained_difference = Some(detail);
-                ComparisonOutcome::poll(
-                    RequestPurpose::CompareUpstream,
-                    PollFrom::Offset(anchor.offset),
-                    1,
-                )
-            }
-            (outcome, _) => outcome,
-        }
     }
 
     /// Takes the destination's last messages and polls upstream for the same ones.
@@ -332,7 +323,7 @@ impl LogTailComparison {
         let mut next = u64::MAX;
         for message in records.iter().flat_map(Record::messages) {
             if next < message.offset.min(until) {
-                return Continue(self.outcome_for_missing_offset(checkpoint, records, next));
+                return Continue(self.handle_missing_offset(checkpoint, history, next));
             }
             next = message.offset + 1;
             let Some(there) = map.downstream(message.offset) else { continue };
@@ -343,16 +334,19 @@ impl LogTailComparison {
                     message.offset
                 );
                 let from = first.unwrap_or(0);
-                return Continue(self.decide_which_side_changed(checkpoint, records, from, detail));
+                return Continue(self.handle_difference(checkpoint, history, from, detail));
             }
             has_match = true;
         }
-        let log_end = match records.last() {
-            Some(last) => end_of_reply(polled, last),
-            None => end_of_log_read(polled, self.upstream_end_offset),
-        };
-        if log_end < self.upstream_end_offset {
-            return self.handle_short_upstream_log(checkpoint, history, ctx, log_end);
+        let end = self.upstream_end_offset;
+        let shown = shown_log(asked.unwrap_or(end), end, polled, records);
+        let log_end = shown.end;
+        if log_end < end {
+            let detail = format!(
+                "the upstream log ends at offset {log_end}, but messages were copied up to {end}"
+            );
+            let probe = UpstreamProbe { from: Some(end), end, may_have_expired: true, detail };
+            return self.judge(checkpoint, history, ctx, probe, ShownLog::new(end, None, log_end));
         }
         if has_match {
             self.found_equal_messages = true;
@@ -369,86 +363,92 @@ impl LogTailComparison {
             }
             if first.is_some() {
                 // Upstream has older messages, so retention has not removed these.
-                return Continue(self.outcome_for_missing_offset(checkpoint, records, asked));
+                return Continue(self.handle_missing_offset(checkpoint, history, asked));
             }
         }
-        Continue(self.compare_with_saved(checkpoint, &history.topic))
+        Continue(self.compare_with_saved(checkpoint, &history.node().topic))
     }
 
-    /// The outcome when upstream has no message at `offset`, although the destination has a copy of
-    /// one.
-    fn outcome_for_missing_offset(
-        &self,
+    /// Handles an upstream log that has no message at `offset`, although the destination has a copy
+    /// of one.
+    fn handle_missing_offset(
+        &mut self,
         checkpoint: &MirrorCheckpoint,
-        records: &[Record],
+        history: &UpstreamHistory,
         offset: u64,
     ) -> ComparisonOutcome {
         let detail = format!("upstream skips offset {offset}, which the destination has a copy of");
-        self.decide_which_side_changed(checkpoint, records, offset, detail)
+        self.handle_difference(checkpoint, history, offset, detail)
     }
 
-    /// Decides which side has changed. It is upstream if the destination still has the message that
-    /// was saved as the last one, while upstream has another message or none in its place. Messages
-    /// below upstream offset `from` may be missing because of retention.
-    fn decide_which_side_changed(
-        &self,
+    /// Finds out which side has changed. Only the message that was saved as the last one can show
+    /// that it is upstream. Messages below upstream offset `from` may have expired.
+    fn handle_difference(
+        &mut self,
         checkpoint: &MirrorCheckpoint,
-        records: &[Record],
+        history: &UpstreamHistory,
         from: u64,
-        why: String,
+        detail: String,
     ) -> ComparisonOutcome {
         let Some(saved) = checkpoint.state_entry().last else {
-            return ComparisonOutcome::Diverged(why);
+            return ComparisonOutcome::Diverged(detail);
         };
-        let is_copy = |(at, seen): &(u64, Fingerprint)| {
-            checkpoint.map().downstream(saved.offset) == Some(*at) && *seen == saved.fingerprint
-        };
-        let mut messages = records.iter().flat_map(Record::messages);
-        let upstream = messages.find(|message| message.offset == saved.offset);
-        let has_changed = from <= saved.offset
-            && self.destination_tail.iter().any(is_copy)
-            && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint);
-        if has_changed {
-            ComparisonOutcome::OtherHistory(why)
-        } else {
-            ComparisonOutcome::Diverged(why)
+        let is_copy_intact = last_copied_message(checkpoint)
+            .is_some_and(|(at, message)| self.destination_fingerprint_at(at) == Some(message));
+        // After a crash, the compared messages may not include the saved one. Only `follow` may go
+        // on then, because it checks that the new copy repeats nothing.
+        let has_moved =
+            self.upstream_end_offset != checkpoint.position() && self.tail.hole.is_none();
+        if !is_copy_intact && !(has_moved && history.follows_changes()) {
+            return ComparisonOutcome::Diverged(detail);
         }
+        let end = checkpoint.position();
+        let may_have_expired = from > saved.offset;
+        let probe = UpstreamProbe { from: Some(saved.offset), end, may_have_expired, detail };
+        self.probe.insert(probe).query()
     }
 
-    /// Handles an upstream log that ends below the messages that the destination has. The server
-    /// may be starting or lagging, so the feed waits for `reset_grace` before it concludes that
-    /// data was lost.
-    fn handle_short_upstream_log(
-        &self,
-        checkpoint: &MirrorCheckpoint,
+    /// Asks the judge whether upstream still has the copied log, and carries out the verdict.
+    fn judge(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
         ctx: &Ctx<'_>,
-        log_end: u64,
+        probe: UpstreamProbe,
+        shown: ShownLog,
     ) -> Flow<ComparisonOutcome> {
-        let since = history.log_too_short_since(ctx.now.mono);
-        let detail = format!(
-            "the upstream log ends at offset {log_end}, but messages were copied up to {}",
-            self.upstream_end_offset
-        );
-        let (reason, detail) = history.describe_lagging_node(ctx, since, detail);
-        let is_conclusive = history.is_short_log_conclusive(ctx, since, self.upstream_end_offset);
-        if history.is_short_within_grace(ctx.now.mono) || !is_conclusive {
-            return report_and_recheck(reason, detail);
+        let UpstreamProbe { from, end, may_have_expired, detail } = probe;
+        let known = KnownLog { end, ..history.known_log(checkpoint) };
+        let doubt = match history.judge_poll(ctx, &known, ShownLog { may_have_expired, ..shown }) {
+            // The short log has grown meanwhile.
+            Verdict::Continue if from.is_none() => return Break(FeedTransition::Recheck),
+            Verdict::Continue => return Continue(ComparisonOutcome::Diverged(detail)),
+            // The log reaches the position, so the further copies may be those of another writer.
+            Verdict::Ended(_) if (checkpoint.position()..end).contains(&shown.end) => {
+                return Continue(match history.follows_changes() {
+                    true => self.handle_difference(checkpoint, history, u64::MAX, detail),
+                    false => ComparisonOutcome::Diverged(detail),
+                });
+            }
+            Verdict::Ended(_) => return Continue(ComparisonOutcome::LogEnded(detail)),
+            Verdict::Doubted(doubt) => doubt,
+        };
+        let has_messages = shown.end > 0 || history.message_count() > 0;
+        match doubt.probe() {
+            Some(Probe::FirstMessage) if from.is_some() && has_messages => {
+                let probe = UpstreamProbe { from: None, end, may_have_expired: true, detail };
+                Continue(self.probe.insert(probe).query())
+            }
+            Some(Probe::FirstMessage) => {
+                let (reason, detail) = history.node().describe_doubt(ctx, doubt.since, detail);
+                report_and_recheck(reason, detail)
+            }
+            Some(Probe::Lookup) => {
+                checkpoint.record_error(detail);
+                Break(FeedTransition::ResumeOnNewConns)
+            }
+            None => history.node().await_majority(ctx, doubt.since, detail),
         }
-        // If the comparison has only assumed a hole, it is repeated without the hole, and
-        // upstream's log will still be too short. Keep the timer, so that the feed does not wait
-        // for `reset_grace` twice.
-        if !self.assumes_unconfirmed_hole() {
-            history.forget_short_log();
-        }
-        // If upstream has everything up to the saved position, it has lost nothing, and the extra
-        // messages at the destination come from elsewhere.
-        let is_intact = log_end >= checkpoint.position();
-        Continue(if is_intact {
-            ComparisonOutcome::Diverged(detail)
-        } else {
-            ComparisonOutcome::HistoryLost(detail)
-        })
     }
 
     /// Compares the destination with the saved fingerprint of the last copied message, because
@@ -512,24 +512,6 @@ impl LogTailComparison {
         let detail =
             format!("the destination returned nothing below its end {}", self.compared_end_offset);
         retry_later(reason::DESTINATION_NOT_READY, detail)
-    }
-}
-
-/// Decides which side has changed, from upstream's reply to a poll for the last saved message.
-fn explain_by_anchor(
-    checkpoint: &MirrorCheckpoint,
-    polled: &Polled,
-    records: &[Record],
-    detail: String,
-) -> ComparisonOutcome {
-    let is_gone = checkpoint.state_entry().last.is_some_and(|anchor| {
-        begins_with(records, anchor.offset, anchor.fingerprint) == Some(false)
-            || polled.current_offset < anchor.offset
-    });
-    if is_gone {
-        ComparisonOutcome::OtherHistory(detail)
-    } else {
-        ComparisonOutcome::Diverged(detail)
     }
 }
 

@@ -57,18 +57,17 @@ impl KeptCopyCheck {
         let history = &copy.history;
         let is_deleted = history.is_deleted(ctx);
         if (is_deleted || history.is_replaced(copy.checkpoint))
-            && history.awaits_count_of_copies(copy.checkpoint)
+            && history.accounts().awaits_count_of_copies(copy.checkpoint)
         {
             return true;
         }
         let is_deleted = is_deleted && !copy.is_new_copy();
         let has_ended = is_deleted
-            || history.known_end.is_closed() && !copy.is_new_copy()
+            || history.accounts().known_end().is_closed() && !copy.is_new_copy()
             || history.new_copy_cause() == Some(NewCopyCause::HistoryChanged);
-        let is_time =
-            if history.absence.is_topic_deleted { !self.is_done } else { now >= self.due };
+        let is_time = if history.topic().is_deleted() { !self.is_done } else { now >= self.due };
         let has_acks = copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
-            && !history.is_renamed(copy.checkpoint);
+            && !history.accounts().is_renamed(copy.checkpoint);
         has_ended && is_time && (has_acks || keeps_removed_partition(copy, ctx))
     }
 
@@ -101,7 +100,7 @@ impl KeptCopyCheck {
         };
         let end = info.partition(copy.config.partition).map_or(0, |row| row.end());
         let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(end);
-        if !copy.history.awaits_count_of_copies(copy.checkpoint) {
+        if !copy.history.accounts().awaits_count_of_copies(copy.checkpoint) {
             return self.check_acks(copy, ctx, purge_detector, info);
         } else if end <= expected_end {
             return self.finish_count(copy.checkpoint);
@@ -145,7 +144,7 @@ impl KeptCopyCheck {
             info.partition(id).is_some_and(|row| is_counted(span.last_offset, row))
         });
         // Only a server that has crashed counts messages that it does not return.
-        if is_all_counted && purge_detector.rules_out_server_crash(true) {
+        if is_all_counted && purge_detector.rules_out_server_crash(false) {
             return self.finish();
         }
         self.step = KeptCopyStep::CheckingAcks(info.clone());
@@ -169,9 +168,9 @@ impl KeptCopyCheck {
                 return self.finish_count(copy.checkpoint);
             }
             KeptCopyStep::CheckingAcks(info) => {
-                let is_one_node = copy.destination.is_one_node(ctx);
-                let may_have_crashed = !purge_detector.rules_out_server_crash(is_one_node);
-                self.ack_check.may_lag = !is_one_node;
+                let may_lag = copy.destination.may_lag(ctx);
+                let may_have_crashed = !purge_detector.rules_out_server_crash(may_lag);
+                self.ack_check.may_lag = may_lag;
                 let flow = self.ack_check.handle_reply(copy, ctx, info, polled, may_have_crashed);
                 if let Some(place) = self.ack_check.suspected_loss.take() {
                     suspect_loss_at(copy.checkpoint, ctx, place);
@@ -221,7 +220,8 @@ impl KeptCopyCheck {
             self.gap_cause = Some(cause);
         }
         // A resume that follows at once must still allow for a server that is starting.
-        if copy.history.new_copy_cause().is_none() && copy.history.absence.has_lasted(ctx.now.mono)
+        if copy.history.new_copy_cause().is_none()
+            && copy.history.topic().is_missing_for_grace(ctx.now.mono)
         {
             purge_detector.handle_resumed();
         }
@@ -246,7 +246,7 @@ fn keeps_removed_partition(copy: &CopyState<'_>, ctx: &Ctx<'_>) -> bool {
 fn adopt_unacked_copies(copy: &mut CopyState<'_>, ctx: &mut Ctx<'_>, info: &TopicInfo) {
     let map = copy.checkpoint.map();
     let end = info.partition(copy.config.partition).map(|row| row.end());
-    if let Some(end) = end.min(map.downstream(copy.history.known_end.highest()))
+    if let Some(end) = end.min(map.downstream(copy.history.accounts().known_end().highest()))
         && let Some(position) = map.upstream(end).filter(|it| *it > copy.checkpoint.position())
     {
         copy.checkpoint.adopt_compared_position(ctx, position, end, None);

@@ -2,7 +2,7 @@
 //!
 //! A start that is too high loses messages without a trace. The offset from one poll is therefore
 //! accepted only when a different poll agrees: no message is right below it, or for `latest` the
-//! log ends there or has grown from there.
+//! log ends there or has grown from there. In a cluster, a majority must lack the earlier messages.
 //!
 //! A start that the control thread fixed when it first saw the topic takes precedence. If retention
 //! has passed that offset since, the first poll finds a gap there. If a purge has restarted the
@@ -17,9 +17,10 @@ use super::compare::MAX_COMPARED_BYTES;
 use crate::config::{InitialOffset, OnNonemptyDestination};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
 use crate::ingest::history::{end_of_empty_reply, end_of_log_read, fingerprint};
+use crate::ingest::log_identity::{KnownLog, Verdict};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::event::SavedStartOffset;
-use crate::shard::mirror::history::{NewCopyCause, UpstreamHistory};
+use crate::shard::mirror::history::{NewCopyCause, UpstreamHistory, shown_log};
 use crate::shard::mirror::parts::{
     FeedConfig, Flow, describe_offset, fail, records_of, report_and_recheck, retry_later,
 };
@@ -27,22 +28,20 @@ use crate::shard::pipeline::context::Ctx;
 use crate::statefile::LastMessage;
 use crate::status::reason;
 
-/// The log counts as purged since the start offset was saved only if its oldest message was
-/// appended at least this much later. The margin is needed because the two times come from
-/// different clocks.
-const CLOCK_MARGIN_MICROS: u64 = 2_000_000;
-
 #[derive(Debug)]
 pub(crate) struct StartOffsetSearch {
     /// The destination's end offset.
     pub destination_end_offset: u64,
+    partition: u32,
+    /// The log has no message below this offset.
+    log_start: u64,
     /// The `initial_offset` that applies to this copy, which is not always the configured one.
     initial_offset: InitialOffset,
     /// The start that the first poll suggests, and that the second poll must confirm.
     unconfirmed_start_offset: Option<u64>,
     /// While the oldest message is polled to rule out a purge: the start offset that the control
-    /// thread saved, and the log's end.
-    start_checked_for_purge: Option<(SavedStartOffset, u64)>,
+    /// thread saved.
+    start_checked_for_purge: Option<SavedStartOffset>,
     /// The chosen start offset, while the message before it is being polled.
     start_awaiting_prior_message: Option<u64>,
 }
@@ -51,6 +50,8 @@ pub(crate) struct StartOffsetSearch {
 pub(crate) struct CopyStart {
     /// The first upstream offset to copy.
     pub offset: u64,
+    /// The log has no message below this offset.
+    pub log_start: u64,
     /// The upstream message before that offset, if it could be read.
     pub message_before_start: Option<LastMessage>,
     /// The position that a reset has forgotten.
@@ -87,6 +88,8 @@ impl StartOffsetSearch {
         let initial = initial_offset(config, checkpoint, history);
         Continue(StartOffsetSearch {
             destination_end_offset: end,
+            partition: config.partition,
+            log_start: 0,
             initial_offset: initial,
             unconfirmed_start_offset: None,
             start_checked_for_purge: None,
@@ -106,32 +109,32 @@ impl StartOffsetSearch {
     pub fn handle_reply(
         &mut self,
         history: &mut UpstreamHistory,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow<StartOffsetSearchStep> {
         history.reject_reply_of_deleted_topic(ctx, polled)?;
         if let Some(offset) = self.start_awaiting_prior_message {
-            return Continue(found_start(history, offset, message_before_start(polled, offset)));
+            return Continue(self.finish(history, offset, message_before_start(polled, offset)));
         }
-        if let Some((fixed, log_end)) = self.start_checked_for_purge {
-            let offset = fixed_start_unless_purged(history, ctx, polled, fixed, log_end)?;
+        if let Some(fixed) = self.start_checked_for_purge {
+            let offset = self.fixed_start_unless_purged(history, ctx, polled, fixed)?;
             return Continue(self.accept_start_offset(history, offset));
         }
         let records = records_of(polled)?;
         let first = records.first().map(Record::first_offset);
         if let Some(candidate) = self.unconfirmed_start_offset {
             self.confirm_start_offset(candidate, first, end_of_log_read(polled, candidate))?;
-            return Continue(self.choose_start_offset(history, candidate));
+            return self.choose_start_offset(history, ctx, candidate);
         }
         let is_latest = self.initial_offset == InitialOffset::Latest;
         let start = if is_latest { records.last().map(Record::next_offset) } else { first };
         let Some(start) = start else {
             let start =
                 start_of_empty_log(history, ctx, self.initial_offset, end_of_empty_reply(polled))?;
-            return Continue(self.choose_start_offset(history, start));
+            return self.choose_start_offset(history, ctx, start);
         };
         if start == 0 || self.initial_offset == InitialOffset::At(start) {
-            return Continue(self.choose_start_offset(history, start));
+            return self.choose_start_offset(history, ctx, start);
         }
         self.unconfirmed_start_offset = Some(start);
         let from = PollFrom::Offset(if is_latest { start } else { start - 1 });
@@ -158,22 +161,68 @@ impl StartOffsetSearch {
     fn choose_start_offset(
         &mut self,
         history: &mut UpstreamHistory,
+        ctx: &mut Ctx<'_>,
         found: u64,
-    ) -> StartOffsetSearchStep {
+    ) -> Flow<StartOffsetSearchStep> {
+        let wanted = match self.initial_offset {
+            InitialOffset::Earliest => 0,
+            InitialOffset::At(offset) => offset,
+            InitialOffset::Latest => found,
+        };
+        if found > wanted {
+            let known = self.known_log(history);
+            if let Some((reason, detail)) = history.node().doubt_start(ctx, &known, found) {
+                return report_and_recheck(reason, detail);
+            }
+            self.log_start = found;
+        }
         let fixed = history
             .fixed_start()
             .filter(|fixed| fixed.topic_created_at == history.topic_created_at());
         let offset = match fixed {
             Some(fixed) if fixed.is_from_iggy_connector && fixed.offset > 0 => fixed.offset,
             Some(fixed) if self.initial_offset == InitialOffset::Latest && fixed.offset > 0 => {
-                self.start_checked_for_purge = Some((fixed, found));
-                return StartOffsetSearchStep::Poll(PollFrom::First);
+                self.start_checked_for_purge = Some(fixed);
+                return Continue(StartOffsetSearchStep::Poll(PollFrom::First));
             }
             // The saved start offset was computed from a message count, which can be out of date.
             Some(fixed) => fixed.offset.min(found),
             None => found,
         };
-        self.accept_start_offset(history, offset)
+        Continue(self.accept_start_offset(history, offset))
+    }
+
+    fn known_log(&self, history: &UpstreamHistory) -> KnownLog {
+        let topic_created_at = history.topic_created_at();
+        KnownLog { topic_created_at, partition: self.partition, ..KnownLog::default() }
+    }
+
+    /// Returns the start offset that the control thread saved, or 0 if the log was purged since.
+    /// `oldest` is the reply to a poll for the log's first message.
+    fn fixed_start_unless_purged(
+        &self,
+        history: &mut UpstreamHistory,
+        ctx: &Ctx<'_>,
+        oldest: &Polled,
+        fixed: SavedStartOffset,
+    ) -> Flow<u64> {
+        let known =
+            KnownLog { end: fixed.offset, witness: fixed.witness, ..self.known_log(history) };
+        let shown = shown_log(0, known.end, oldest, &records_of(oldest)?);
+        let is_withheld = shown.first.is_none() && history.message_count() > 0;
+        match history.judge_poll(ctx, &known, shown) {
+            _ if is_withheld => {
+                let detail = "the upstream log returns no message although it had some";
+                report_and_recheck(reason::WAITING_UPSTREAM, detail.into())
+            }
+            Verdict::Continue => Continue(fixed.offset),
+            Verdict::Ended(_) => Continue(0),
+            Verdict::Doubted(doubt) => {
+                let detail = doubt.ending.describe(&known, &shown);
+                let (reason, detail) = history.node().describe_doubt(ctx, doubt.since, detail);
+                report_and_recheck(reason, detail)
+            }
+        }
     }
 
     /// Ends the search at `offset`. If there can be a message before it, that message is polled
@@ -193,20 +242,25 @@ impl StartOffsetSearch {
             self.start_awaiting_prior_message = Some(offset);
             return StartOffsetSearchStep::Poll(PollFrom::Offset(offset - 1));
         }
-        found_start(history, offset, None)
+        self.finish(history, offset, None)
     }
-}
 
-/// Ends the search, and with it the use of the start offset that the control thread saved.
-fn found_start(
-    history: &mut UpstreamHistory,
-    offset: u64,
-    message_before_start: Option<LastMessage>,
-) -> StartOffsetSearchStep {
-    let fixed = history.take_fixed_start();
-    let fixed = fixed.filter(|fixed| fixed.topic_created_at == history.topic_created_at());
-    let forgotten_position = fixed.and_then(|fixed| fixed.forgotten_position);
-    StartOffsetSearchStep::Found(CopyStart { offset, message_before_start, forgotten_position })
+    /// Ends the search, and with it the use of the start offset that the control thread saved.
+    fn finish(
+        &self,
+        history: &mut UpstreamHistory,
+        offset: u64,
+        message_before_start: Option<LastMessage>,
+    ) -> StartOffsetSearchStep {
+        let fixed = history.take_fixed_start();
+        let fixed = fixed.filter(|fixed| fixed.topic_created_at == history.topic_created_at());
+        StartOffsetSearchStep::Found(CopyStart {
+            offset,
+            log_start: self.log_start,
+            message_before_start,
+            forgotten_position: fixed.and_then(|fixed| fixed.forgotten_position),
+        })
+    }
 }
 
 /// The message right before `start`, if it is undamaged and small enough to be read again at each
@@ -217,34 +271,6 @@ fn message_before_start(polled: &Polled, start: u64) -> Option<LastMessage> {
     let message = records.iter().flat_map(Record::messages).next()?;
     let last = LastMessage { offset: message.offset, fingerprint: fingerprint(&message) };
     (last.offset == start - 1).then_some(last)
-}
-
-/// Returns the start offset that the control thread saved, or 0 if the log was purged since.
-/// `oldest` is the reply to a poll for the log's first message.
-///
-/// Only the time of the oldest message is examined. A server clock that runs ahead is therefore
-/// mistaken for a purge only if the whole log is younger than the difference. A short log proves no
-/// purge if the node may be a lagging follower.
-fn fixed_start_unless_purged(
-    history: &mut UpstreamHistory,
-    ctx: &Ctx<'_>,
-    oldest: &Polled,
-    fixed: SavedStartOffset,
-    log_end: u64,
-) -> Flow<u64> {
-    let is_short = log_end < fixed.offset && !history.may_be_lagging_follower(ctx);
-    let Some(first) = records_of(oldest)?.first().map(Record::first_offset) else {
-        let now = ctx.now.mono;
-        let may_be_starting = is_short && history.is_short_within_grace(now);
-        if may_be_starting || history.message_count() > 0 {
-            let detail = "the upstream log returns no message although it had some";
-            return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
-        }
-        return Continue(if is_short { 0 } else { fixed.offset });
-    };
-    let limit = fixed.fixed_at_micros.saturating_add(CLOCK_MARGIN_MICROS);
-    let is_younger = first < fixed.offset && oldest.first_appended_at() > Some(limit);
-    Continue(if is_short || is_younger { 0 } else { fixed.offset })
 }
 
 /// The `initial_offset` that applies to this copy. A partition that was added later, a refill, a
@@ -287,7 +313,7 @@ fn start_of_empty_log(
     }
     let now = ctx.now.mono;
     let counts_some = history.message_count() > 0;
-    if (log_end > 0 || counts_some) && !history.is_emptied_up_to(log_end) {
+    if (log_end > 0 || counts_some) && !history.topic().is_emptied_up_to(log_end) {
         let is_recent = history.is_short_within_grace(now);
         // After a crash, the reported end may follow lost messages. It is still right for `latest`,
         // because new messages get higher offsets.

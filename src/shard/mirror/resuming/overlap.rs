@@ -252,8 +252,12 @@ impl OverlapCheck {
     ) {
         let Continuation { upstream_start, destination_start, last } = place;
         let message_before_start = Some(last);
-        let start =
-            CopyStart { offset: upstream_start, message_before_start, forgotten_position: None };
+        let start = CopyStart {
+            offset: upstream_start,
+            log_start: 0,
+            message_before_start,
+            forgotten_position: None,
+        };
         let target = CopyTarget {
             created_at,
             end: destination_start,

@@ -52,23 +52,23 @@ impl PurgeDetector {
         }
     }
 
-    /// Whether the server cannot have restarted since the latest resume. `is_single` means that
-    /// there is no other node that could have taken over.
-    pub fn rules_out_server_crash(&self, is_single: bool) -> bool {
-        self.conn_since_resume == ConnStateSinceResume::Open && is_single
+    /// Whether the server cannot have restarted since the latest resume. If the node `may_lag`,
+    /// another one could have taken over.
+    pub fn rules_out_server_crash(&self, may_lag: bool) -> bool {
+        self.conn_since_resume == ConnStateSinceResume::Open && !may_lag
     }
 
     /// Whether a partition that ended at `expected_end` and now ends at 0 counts as purged.
     pub fn is_partition_purged(
         &self,
         expected_end: u64,
-        is_single: bool,
+        may_lag: bool,
         has_retention: bool,
     ) -> bool {
         let evidence =
             Evidence::of_empty_poll(expected_end.saturating_sub(1), 0, None, has_retention);
         let circumstances = Circumstances {
-            may_have_crashed: !self.rules_out_server_crash(is_single),
+            may_have_crashed: !self.rules_out_server_crash(may_lag),
             may_have_expired: has_retention,
             ..Circumstances::NO_EXCUSE
         };

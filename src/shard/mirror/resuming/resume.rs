@@ -189,7 +189,7 @@ impl Resume {
     }
 
     fn may_have_crashed(&self, destination: &Destination, ctx: &Ctx<'_>) -> bool {
-        !self.purge_detector.rules_out_server_crash(destination.is_one_node(ctx))
+        !self.purge_detector.rules_out_server_crash(destination.may_lag(ctx))
     }
 
     /// Starts a resume by looking up both topics.
@@ -210,7 +210,8 @@ impl Resume {
     ) -> Flow {
         let mut lookup = lookup.clone();
         if purpose == RequestPurpose::UpstreamTopic {
-            parts.copy().check_upstream(ctx, lookup.info.as_deref())?;
+            let info = lookup.info.as_deref();
+            parts.upstream.history.check_lookup(&mut parts.checkpoint, ctx, info)?;
             let step = std::mem::replace(&mut self.step, ResumeStep::IdentifyingDestination);
             let ResumeStep::Identifying(Some(early)) = step else { return Continue(()) };
             lookup = early;
@@ -220,7 +221,7 @@ impl Resume {
         }
         let name = &parts.config.topic.downstream;
         let info = lookup.info.as_deref();
-        if info.is_none() && !parts.destination.is_one_node(ctx) {
+        if info.is_none() && parts.destination.may_lag(ctx) {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
         let leader = &mut parts.destination.leader;
@@ -467,8 +468,7 @@ impl Resume {
         let newest = saved.max(self.destination_created_at);
         let Some(info) = info else { return self.handle_missing_topic(copy, ctx, newest) };
         let seen = info.created_at;
-        if seen < newest && ctx.conns.nodes(copy.destination.conn()).is_none_or(Nodes::are_several)
-        {
+        if seen < newest && copy.destination.may_lag(ctx) {
             let node = ctx.conns.slot(copy.destination.conn()).address();
             let detail = describe_older_topic("destination", name, seen, newest);
             let detail = format!("{detail}; {node} is one of several nodes and may lag");
@@ -664,7 +664,7 @@ impl Resume {
         let was_lost = self.has_stopped_for_lost_destination() && expected_end > 0;
         let is_purged = self.purge_detector.is_partition_purged(
             expected_end,
-            copy.destination.is_one_node(ctx),
+            copy.destination.may_lag(ctx),
             self.retention_may_have_removed,
         );
         if end == 0 && (was_lost || is_purged) {
@@ -843,29 +843,23 @@ impl Resume {
             ComparisonOutcome::Diverged(detail) => {
                 // The copies end where a hole begins.
                 let end = if let Some(Hole::Between { from, .. }) = tail.hole { from } else { end };
-                copy.history.require_supported_node(ctx, &detail)?;
+                let node = copy.history.node();
+                if !node.observer(ctx.conns).is_vouched_for() {
+                    return node.await_majority(ctx, ctx.now.mono, detail);
+                }
                 self.confirm_difference(copy.checkpoint, &detail)?;
                 fail_different_logs(copy, detail, end)
             }
-            ComparisonOutcome::OtherHistory(ref detail)
-            | ComparisonOutcome::HistoryLost(ref detail) => {
-                if matches!(outcome, ComparisonOutcome::OtherHistory(_)) {
-                    copy.history.require_supported_node(ctx, detail)?;
-                    self.confirm_difference(copy.checkpoint, detail)?;
-                }
+            ComparisonOutcome::LogEnded(detail) => {
                 // Messages beyond the expected end were copied without an ack, and are not lost.
                 if position > copy.checkpoint.position() && tail.hole.is_none() {
                     copy.checkpoint.adopt_compared_position(ctx, position, end, None);
                 }
-                copy.history.handle_lost_messages(copy.checkpoint, ctx, detail.clone())?;
                 self.last_attempt_saw_difference = false;
-                Break(FeedTransition::ResumeAgain)
+                copy.history.end_log(copy.checkpoint, ctx, detail)
             }
             ComparisonOutcome::Equal(last) => {
-                if has_match {
-                    copy.history.reopen_account(copy.checkpoint);
-                }
-                copy.history.forget_short_log();
+                copy.history.handle_equal_logs(copy.checkpoint, has_match);
                 self.last_attempt_saw_difference = false;
                 Continue(ResumeAction::AcceptComparison(last))
             }

@@ -1,0 +1,61 @@
+//! What a routed mirror knows of the nodes of its upstream cluster.
+
+use std::sync::Arc;
+
+use crate::config::RoutedMirrorPlan;
+use crate::ingest::evidence::Evidence;
+use crate::ingest::log_identity::Observer;
+
+#[derive(Debug)]
+pub(super) struct UpstreamNodes {
+    /// Whether the node that answers may lag behind others, once this session has a roster.
+    may_lag: Option<bool>,
+    /// What a majority of the nodes has shown. It outlasts the session.
+    evidence: Evidence,
+    in_use: Option<Arc<str>>,
+}
+
+impl Default for UpstreamNodes {
+    fn default() -> UpstreamNodes {
+        UpstreamNodes { may_lag: None, evidence: Evidence::Pending, in_use: None }
+    }
+}
+
+impl UpstreamNodes {
+    /// What the next session begins with.
+    pub fn take_for_next_session(&mut self) -> UpstreamNodes {
+        UpstreamNodes { may_lag: None, ..std::mem::take(self) }
+    }
+
+    pub fn has_roster(&self) -> bool {
+        self.may_lag.is_some()
+    }
+
+    pub fn may_lag(&self) -> bool {
+        self.may_lag != Some(false)
+    }
+
+    pub fn handle_roster(&mut self, node_count: usize) {
+        self.may_lag = Some(node_count > 1);
+    }
+
+    /// Takes the latest comparison of the nodes, and returns whether it has chosen another one.
+    pub fn handle_evidence(&mut self, evidence: Evidence, in_use: Option<&Arc<str>>) -> bool {
+        self.evidence = evidence;
+        std::mem::replace(&mut self.in_use, in_use.cloned()) != self.in_use
+    }
+
+    pub fn evidence(&self) -> &Evidence {
+        if self.may_lag() { &self.evidence } else { &Evidence::OneNode }
+    }
+
+    /// The node that answers for the topic with this index. The worker moves to the chosen node
+    /// before its next request.
+    pub fn observer<'a>(&'a self, plan: &'a RoutedMirrorPlan, topic: usize) -> Observer<'a> {
+        let name = &plan.topics[topic].upstream;
+        Observer {
+            may_lag: self.may_lag(),
+            ..Observer::new(name, self.evidence(), plan.reset_grace)
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Applies `on_history_changed` and `on_offset_expired` for a routed mirror, and reports the losses.
+
+use super::advice::report;
+use super::position::{Basis, PartitionCursor};
+use crate::config::{InitialOffset, OnHistoryChanged, OnOffsetExpired, RoutedMirrorPlan};
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::source::SourceError;
+use crate::status::problem::Problem;
+use crate::status::reason;
+
+/// Stops the source, or lets it read the next log from its first message. The ended log is known
+/// to have had `unread` messages. At least one counts as lost, because more may have followed.
+pub(super) fn apply_on_history_changed(
+    plan: &RoutedMirrorPlan,
+    cx: &mut SourceCtx<'_>,
+    mut problem: Problem,
+    unread: u64,
+) -> Result<(), SourceError> {
+    if unread > 0 {
+        problem.detail += &format!("; {unread} messages that it had before were not read");
+    }
+    if plan.on_history_changed == OnHistoryChanged::Fail {
+        return Err(SourceError::of(SourceError::BadMessage, problem));
+    }
+    let Problem { reason, detail, .. } = problem;
+    let text = format!("{}: {detail}; the copy restarts at the first message", reason.code);
+    report(cx, (reason.code, unread.max(1)), text);
+    cx.request(Action::NewEpoch);
+    Ok(())
+}
+
+/// Stops the source, or returns the cursor in a log that has the offsets `log` left. `subject`
+/// names the partition, whose cursor was at `next`.
+pub(super) fn apply_on_offset_expired(
+    plan: &RoutedMirrorPlan,
+    cx: &mut SourceCtx<'_>,
+    subject: &str,
+    next: u64,
+    log: std::ops::Range<u64>,
+) -> Result<PartitionCursor, SourceError> {
+    let last = log.start - 1;
+    let detail =
+        format!("{subject}: retention removed offsets {next} to {last} before they were copied");
+    let cursor = match (plan.on_offset_expired, plan.initial_offset) {
+        (OnOffsetExpired::Fail, _) => {
+            return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
+        }
+        (OnOffsetExpired::InitialOffset, InitialOffset::Latest) if log.end > log.start => {
+            PartitionCursor::reached(log.end)
+        }
+        (OnOffsetExpired::InitialOffset, InitialOffset::At(at)) if at > log.start => {
+            PartitionCursor::new(at, Basis::Configured)
+        }
+        _ => PartitionCursor::at_log_start(log.start),
+    };
+    let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
+    report(cx, lost, format!("offset_expired: {detail}; the copy continues at {}", cursor.next));
+    Ok(cursor)
+}

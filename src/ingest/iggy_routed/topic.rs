@@ -1,0 +1,106 @@
+//! One upstream topic of a routed mirror: what its lookups have shown, and when the next is due.
+
+use super::follow::Follow;
+use super::partition::PartitionReader;
+use super::position::{Basis, MirrorPosition, PartitionCursor};
+use super::upstream::UpstreamRequest;
+use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::ingest::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
+use crate::time::{Millis, UnixMicros};
+
+#[derive(Default)]
+pub(super) struct UpstreamTopic {
+    /// The index in the position.
+    pub place: usize,
+    pub lookup_at: Millis,
+    /// Whether the request that was due at `lookup_at` awaits its answer.
+    pub is_asking: bool,
+    /// The step that is due at `lookup_at` in place of the lookup, while the topic is created.
+    pub creation: Option<UpstreamRequest>,
+    /// Empty while the topic is not there.
+    pub partitions: Vec<PartitionReader>,
+    /// Why it is not, once it was looked up.
+    pub absence: Option<String>,
+    /// The partitions as the latest lookup has shown them.
+    pub rows: Vec<PartitionInfo>,
+    pub has_retention: bool,
+    pub is_looked_up: bool,
+    /// The search that is due at `lookup_at` in place of the lookup.
+    pub follow: Option<Follow>,
+    /// The creation time of a topic that lacks the last message read, and that partition.
+    pub no_copy: Option<(u64, u32)>,
+    /// The doubt whether the name still belongs to the topic that was read.
+    judge: Judge,
+}
+
+impl UpstreamTopic {
+    pub fn at(place: usize) -> UpstreamTopic {
+        UpstreamTopic { place, ..UpstreamTopic::default() }
+    }
+
+    pub fn may_poll(&self, now: Millis) -> bool {
+        !self.is_asking && now < self.lookup_at
+    }
+
+    /// The topic's own request, if it is due and none of its polls is in flight.
+    pub fn due_request(&self, now: Millis, index: usize) -> Option<UpstreamRequest> {
+        let is_due = !self.is_asking
+            && now >= self.lookup_at
+            && !self.partitions.iter().any(|it| it.schedule.is_polling());
+        let follow = self.follow.as_ref().map(|_| UpstreamRequest::Follow(index));
+        is_due.then(|| follow.or(self.creation).unwrap_or(UpstreamRequest::Lookup(index)))
+    }
+
+    pub fn record_lookup(&mut self, info: Option<&TopicInfo>, next_lookup_at: Millis) {
+        self.rows = info.map(|info| info.partitions.clone()).unwrap_or_default();
+        self.is_looked_up = true;
+        self.lookup_at = next_lookup_at;
+    }
+
+    /// Places a cursor at the `offset` that was found for its start time. A partition that is newer
+    /// than that time is read whole instead, because a deleted topic may have given the answer.
+    pub fn start_at_found_offset(&self, position: &mut MirrorPosition, id: u32, offset: u64) {
+        let cursor = match (position.cursor(self.place, id).basis, self.rows.get(id as usize)) {
+            (Basis::Since(time), Some(row)) if row.is_empty_and_newer_than(UnixMicros(time)) => {
+                PartitionCursor::default()
+            }
+            _ => PartitionCursor::reached(offset),
+        };
+        position.topics[self.place].partitions.insert(id, cursor);
+    }
+
+    /// Whether a lookup shows another topic than the one that was `read`, or none, and the node
+    /// cannot be believed yet.
+    pub fn doubts(
+        &mut self,
+        read: Option<u64>,
+        info: Option<&TopicInfo>,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> bool {
+        let Some(topic_created_at) = read else { return false };
+        let known = KnownLog { topic_created_at, ..KnownLog::default() };
+        matches!(
+            self.judge.observe(&known, &Observation::Lookup(info), by, now),
+            Verdict::Doubted(_)
+        )
+    }
+
+    /// Shows a lookup of the topic that is read to the judge of each partition. Returns whether the
+    /// partitions that it lacks count as removed.
+    pub fn show_lookup_to_readers(
+        &mut self,
+        info: &TopicInfo,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> bool {
+        let mut is_believed = true;
+        for (partition, reader) in (0..).zip(&mut self.partitions) {
+            let known =
+                KnownLog { topic_created_at: info.created_at, partition, ..KnownLog::default() };
+            let verdict = reader.judge(&known, &Observation::Lookup(Some(info)), by, now);
+            is_believed &= verdict == Verdict::Continue || verdict.likely_ending().is_some();
+        }
+        is_believed
+    }
+}

@@ -1,0 +1,81 @@
+//! The upstream node that a feed reads, and how far its replies can be believed.
+
+use std::sync::Arc;
+
+use super::parts::{Flow, retry_later};
+use crate::batch::TopicName;
+use crate::config::MirrorPlan;
+use crate::ingest::evidence::Evidence;
+use crate::ingest::log_identity::{KnownLog, Observer};
+use crate::shard::event::{ConnId, Output};
+use crate::shard::mailbox::ShardMessage;
+use crate::shard::pipeline::clusters::KnownClusters;
+use crate::shard::pipeline::conns::Conns;
+use crate::shard::pipeline::context::Ctx;
+use crate::status::reason::{self, Reason};
+use crate::time::Millis;
+
+pub(crate) struct UpstreamNode {
+    pub plan: Arc<MirrorPlan>,
+    pub topic: TopicName,
+    /// The connection over which the feed reads.
+    pub conn: ConnId,
+}
+
+impl UpstreamNode {
+    pub fn evidence<'a>(&self, clusters: &'a KnownClusters) -> &'a Evidence {
+        clusters.evidence(&self.plan.from.key)
+    }
+
+    pub fn observer<'a>(&'a self, conns: &'a Conns) -> Observer<'a> {
+        let slot = conns.slot(self.conn);
+        let in_use = conns.clusters.view(&self.plan.from.key).and_then(|view| view.node_in_use());
+        let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
+        Observer {
+            topic: &self.topic,
+            evidence: self.evidence(&conns.clusters),
+            may_lag: conns.may_lag(self.conn),
+            may_counts_lag: conns.may_topic_counts_lag(self.conn),
+            is_chosen_node: is_in_use || slot.capabilities.polls_primaries,
+            grace: self.plan.reset_grace,
+        }
+    }
+
+    /// The reason and the detail to show while the feed doubts what it has seen `since` that time.
+    pub fn describe_doubt(&self, ctx: &Ctx<'_>, since: Millis, detail: String) -> (Reason, String) {
+        if !ctx.conns.may_lag(self.conn) {
+            return (reason::WAITING_UPSTREAM, detail);
+        }
+        let node = ctx.conns.slot(self.conn).address();
+        let why = "is one of several nodes and may lag, so its reply alone is not conclusive";
+        let is_recent = ctx.now.mono.since(since) < self.plan.reset_grace;
+        let reason = if is_recent { reason::WAITING_UPSTREAM } else { reason::UPSTREAM_BEHIND };
+        (reason, format!("{detail}; {node} {why}"))
+    }
+
+    /// Makes the feed resume later, because no majority supports what `detail` describes.
+    pub fn await_majority<T>(&self, ctx: &Ctx<'_>, since: Millis, detail: String) -> Flow<T> {
+        let (reason, detail) = self.describe_doubt(ctx, since, detail);
+        retry_later(reason, detail)
+    }
+
+    /// Returns the status to wait in, unless the whole cluster has no message below `start`. The
+    /// control thread then looks for a node that has more.
+    pub fn doubt_start(
+        &self,
+        ctx: &mut Ctx<'_>,
+        known: &KnownLog,
+        start: u64,
+    ) -> Option<(Reason, String)> {
+        if self.observer(ctx.conns).confirms_start(known, start) {
+            return None;
+        }
+        ctx.outputs.push(Output::ToControl(ShardMessage::CompareStarts {
+            cluster: self.plan.from.key.clone(),
+            topic: self.topic.clone(),
+            partition: known.partition,
+        }));
+        let detail = format!("the upstream log has no message below offset {start}");
+        Some(self.describe_doubt(ctx, ctx.now.mono, detail))
+    }
+}
