@@ -58,7 +58,7 @@ pub struct Daemon {
     /// By cluster, once a connection has shown several nodes.
     pub surveys: BTreeMap<usize, SurveyTask>,
     /// The worker of the routed mirror, once it has had a request.
-    link: Option<LinkWorker>,
+    pub link: Option<LinkWorker>,
     /// For the sync of consumer offsets, which takes them.
     pub offset_events: Vec<Input>,
     /// What sources have sent to their workers. The model of each worker takes its own.

@@ -141,7 +141,10 @@ impl Oracle {
     }
 
     pub fn handle_new_log(&mut self, origin: Origin, now: u64) {
+        let mut life = Life::new(origin, now);
         if let Origin::Refill { from } = origin {
+            // A complete refill equals the old log, so the copy may continue as it has begun.
+            life.copy_start = if from == 0 { self.life().copy_start } else { 0 };
             self.life_mut().own_end.get_or_insert(from);
             // A backlog that is reported as lost may return in the new log.
             let has_backlog = self.backlog().next().is_some();
@@ -149,7 +152,7 @@ impl Oracle {
             self.excuses.has_false_new_log = true;
             self.forget_noticed_messages();
         }
-        self.lives.push(Life::new(origin, now));
+        self.lives.push(life);
     }
 
     /// Notes that the mirror has saved where its copy starts.
@@ -162,7 +165,7 @@ impl Oracle {
     pub fn handle_retention(&mut self, log_start: usize) {
         self.life_mut().log_start = log_start;
         if !self.has_begun(self.life()) {
-            self.life_mut().copy_start = log_start;
+            self.life_mut().copy_start = log_start.max(self.life().copy_start);
             // A new log that is trimmed up to the position looks like the old one.
             self.forget_noticed_messages();
         }
@@ -273,7 +276,9 @@ impl Oracle {
     /// know only the lookups, in which a purge shows only if the next log is shorter.
     fn is_countable(&self, log: usize) -> bool {
         let life = &self.lives[log];
-        let has_evident_end = self.lives[log + 1..].iter().any(|later| later.is_evident);
+        let mut later = self.lives[log + 1..].iter();
+        let next_seen = later.find(|later| later.is_evident || self.has_begun(later));
+        let has_evident_end = next_seen.is_some_and(|later| later.is_evident);
         self.has_begun(life) || (life.is_evident && has_evident_end && life.own_end.is_none())
     }
 

@@ -314,7 +314,7 @@ impl Trial {
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);
         }
         let is_healthy = self.sim.world.clusters[EAST].failed_nodes().is_empty();
-        if self.sim.daemon.is_none() || is_stopped || !is_healthy {
+        if !self.setup.engine.asks_upstream(&self.sim) || is_stopped || !is_healthy {
             self.interrupt_watching();
         }
         self.oracle.handle_watching(self.watching_since, self.sim.world.agenda.wall());
