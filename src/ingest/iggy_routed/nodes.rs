@@ -55,6 +55,7 @@ impl UpstreamNodes {
         let name = &plan.topics[topic].upstream;
         Observer {
             may_lag: self.may_lag(),
+            is_chosen_node: self.in_use.is_some(),
             ..Observer::new(name, self.evidence(), plan.reset_grace)
         }
     }

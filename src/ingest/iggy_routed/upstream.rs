@@ -619,6 +619,11 @@ impl UpstreamSession {
         if self.waits_for_removal(cx, (topic, id), cursor, polled) {
             return Ok(AnswerEffect::None);
         }
+        let has_first_messages = cursor.next == 0 && polled.count > 0;
+        if has_first_messages && self.nodes.observer(&self.plan, topic).may_show_ended_log() {
+            self.wait(cx.now.mono, topic, id);
+            return Ok(AnswerEffect::None);
+        }
         let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
         let records = match polled.scan(verify) {
             Ok(records) => records,

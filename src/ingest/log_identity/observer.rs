@@ -42,9 +42,14 @@ impl<'a> Observer<'a> {
             || UnitSabotage::MinorityShowsFork.is_on()
     }
 
-    /// Whether the cluster has had a majority, and no current one has chosen the node.
-    pub fn is_left_behind(&self) -> bool {
-        self.evidence.majority().is_some_and(|it| !it.is_current || !self.is_chosen_node)
+    /// Whether the first messages of a log must wait, because the node may have missed a purge and
+    /// would then return the old log. If a majority has never answered, the other nodes may be out
+    /// of reach for good, so the node that the comparison has chosen is believed.
+    pub fn may_show_ended_log(&self) -> bool {
+        match self.evidence {
+            Evidence::Pending => !self.is_chosen_node,
+            Evidence::OneNode | Evidence::Majority(_) => !self.is_vouched_for(),
+        }
     }
 
     /// Whether the cluster has no message below `start`, as the node claims. If it has, another

@@ -293,7 +293,7 @@ impl LogAccounts {
             let cause = "upstream began another log, and removed it before its copy had begun";
             // The same topic after a crash has copied messages too, and so has one that returns.
             let entry = checkpoint.state_entry();
-            let is_new = entry.epoch == 0 && log.topic_created_at() != entry.upstream_created_at;
+            let is_new = entry.epoch == 0 && log.is_deleted_successor(entry.upstream_created_at);
             let (kind, code) = if is_new {
                 (LossKind::Skipped, "gap")
             } else {

@@ -705,7 +705,7 @@ impl UpstreamHistory {
         let follows_old_copy = checkpoint.state_entry().epoch > 0
             && checkpoint.position() == 0
             && checkpoint.expected_destination_end() > Some(0);
-        if follows_old_copy && self.node.observer(ctx.conns).is_left_behind() {
+        if follows_old_copy && self.node.observer(ctx.conns).may_show_ended_log() {
             let detail = "the copy of a new upstream log has not begun".to_owned();
             return self.node.await_majority(ctx, ctx.now.mono, detail);
         }

@@ -12,18 +12,25 @@ use crate::time::Millis;
 /// Beyond this number of logs, the oldest is reported without waiting for more evidence (I5).
 const MAX_WAITING_LOGS: usize = 8;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LaterLog {
     known: KnownLog,
     judge: Judge,
     message_count: u64,
     /// When the whole topic has left its name, which a rename may explain.
     left_at: Option<Millis>,
+    /// Whether an older topic has taken the name, as when the address leads to another cluster.
+    may_return: bool,
 }
 
 impl LaterLog {
     pub fn topic_created_at(&self) -> u64 {
         self.known.topic_created_at
+    }
+
+    /// Whether the topic was created after the one of that time, and is certainly gone.
+    pub fn is_deleted_successor(&self, created_at: u64) -> bool {
+        self.topic_created_at() > created_at && !self.may_return
     }
 
     pub fn message_count(&self) -> u64 {
@@ -64,8 +71,7 @@ impl LaterLogs {
         if let Some(row) = info.partition(partition) {
             let known =
                 KnownLog { topic_created_at: info.created_at, partition, ..KnownLog::default() };
-            let new = LaterLog { known, judge: Judge::default(), message_count: 0, left_at: None };
-            let mut log = present.take().unwrap_or(new);
+            let mut log = present.take().unwrap_or(LaterLog { known, ..LaterLog::default() });
             log.message_count = log.message_count.max(row.messages_count);
             log.known.end = log.known.end.max(row.end());
             present = Some(log);
@@ -92,6 +98,9 @@ impl LaterLogs {
 
     fn handle_topic(&mut self, now: Millis, created_at: u64) {
         if self.open.last().is_some_and(|log| log.topic_created_at() != created_at) {
+            for log in &mut self.open {
+                log.may_return = created_at < log.topic_created_at();
+            }
             self.handle_deleted(now);
         }
         // The topic was only away.

@@ -26,11 +26,12 @@ fn a_purge_of_an_upstream_of_several_nodes_is_told_with_advice() {
             let mut w = upstream_of_two(MirrorPlan { on_history_changed: policy, ..plan_to(&[0]) });
             copy(&mut w, 100);
             meanwhile(&mut w, restarted, |w| w.up.core.log("orders", "events", 0).unwrap().clear());
-            w.write(true, 0, 500, 20);
+            // A new message would settle the question, because lag cannot explain it.
             assert_is_told_in_time(&mut w);
             assert_eq!(w.read(false, 0).len(), 100, "nothing is decided");
             // As advised: the position is forgotten, and what there is goes behind what was.
             w.kill();
+            w.write(true, 0, 500, 20);
             w.disk.clear();
             let mut plan = MirrorPlan::clone(&w.plan);
             plan.on_nonempty_destination = OnNonemptyDestination::Append;
