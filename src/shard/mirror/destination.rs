@@ -47,8 +47,8 @@ struct LatestSend {
 
 pub(crate) struct Destination {
     cluster: Arc<ClusterPlan>,
-    pub leader: DestinationLeader,
-    pub writer: Writer,
+    leader: DestinationLeader,
+    writer: Writer,
     latest_send: LatestSend,
     /// The topic's number of partitions at the latest lookup.
     pub partition_count: u32,
@@ -94,6 +94,23 @@ impl Destination {
             is_in_outage: false,
             outage_backoff: backoff.clone(),
         }
+    }
+
+    pub fn leader(&self) -> &DestinationLeader {
+        &self.leader
+    }
+
+    pub fn leader_mut(&mut self) -> &mut DestinationLeader {
+        &mut self.leader
+    }
+
+    pub fn writer(&self) -> &Writer {
+        &self.writer
+    }
+
+    /// The writer, to queue and send with. Only [`Destination::abandon_send`] may give a send up.
+    pub fn writer_mut(&mut self) -> &mut Writer {
+        &mut self.writer
     }
 
     /// The connection to the node that the feed currently sends to.

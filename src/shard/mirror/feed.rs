@@ -58,7 +58,7 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let mut parts = MirrorFeedComponents::new(spec, ctx);
         if let Some(gap) = parts.checkpoint.deleted_backlog() {
-            parts.upstream.reader.saw_end(gap.last + 1);
+            parts.upstream.reader_mut().saw_end(gap.last + 1);
         }
         let durable_position = parts.checkpoint.position();
         Feed {
@@ -85,7 +85,7 @@ impl Feed {
 
     /// What to save of the upstream log together with the entry.
     pub fn saved_log(&self) -> SavedLog {
-        self.parts.upstream.history.saved_log(self.parts.checkpoint.position())
+        self.parts.upstream.history().saved_log(self.parts.checkpoint.position())
     }
 
     /// Returns the cause of the newest gap once, if the destination has lost those messages.
@@ -98,7 +98,7 @@ impl Feed {
     }
 
     pub fn is_retired(&self) -> bool {
-        self.parts.upstream.history.topic().is_retired()
+        self.parts.upstream.history().topic().is_retired()
     }
 
     pub fn is_ended(&self) -> bool {
@@ -123,7 +123,7 @@ impl Feed {
     /// Takes over what was saved together with the feed's entry.
     pub fn restore(&mut self, acks: BalancedAcks, log: SavedLog) {
         self.parts.checkpoint.balanced_acks = acks;
-        self.parts.upstream.history.restore(log);
+        self.parts.upstream.history_mut().restore(log);
     }
 
     /// When the feed must next check that the destination returns an acked message.
@@ -163,7 +163,7 @@ impl Feed {
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
         if !self.poller.later_tie.holds_records() {
-            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer.is_empty());
+            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
         }
         self.save_known_log(ctx);
         self.parts.record_pacing_wait(ctx);
@@ -177,14 +177,14 @@ impl Feed {
                 FeedStage::Dormant | FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended
             )
         {
-            self.parts.destination.leader.release_other_node_conns(ctx);
+            self.parts.destination.leader_mut().release_other_node_conns(ctx);
         }
     }
 
     /// Requests a regular save for a new witness or backlog. A feed that drains has a last save.
     fn save_known_log(&mut self, ctx: &mut Ctx<'_>) {
         let Some(position) = self.entry().map(|entry| entry.position) else { return };
-        let history = &mut self.parts.upstream.history;
+        let history = self.parts.upstream.history_mut();
         if history.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
             self.parts.checkpoint.mark_changed(ctx);
         }
@@ -223,7 +223,7 @@ impl Feed {
             }
             FeedStage::Copying
                 if self.control_findings.has_destination_shrunk
-                    && self.parts.destination.writer.is_empty() =>
+                    && self.parts.destination.writer().is_empty() =>
             {
                 self.control_findings.has_destination_shrunk = false;
                 ctx.request_turn_at(Some(ctx.now.mono));
@@ -235,8 +235,8 @@ impl Feed {
                 if self.as_idle_feed_view().can_change_conn() {
                     self.parts.upstream.change_conn_if_wanted(self.parts.config.id, ctx);
                 }
-                if !self.parts.destination.writer.is_empty() {
-                    self.parts.upstream.history.check_start(&self.parts.checkpoint, ctx)?;
+                if !self.parts.destination.writer().is_empty() {
+                    self.parts.upstream.history_mut().check_start(&self.parts.checkpoint, ctx)?;
                     self.resume.overlap.check_queue(&self.parts, ctx)?;
                 }
                 self.read_back.turn(&mut self.parts, ctx)?;
@@ -261,7 +261,7 @@ impl Feed {
         if parts.buffers.is_release_pending {
             return;
         }
-        let is_deleted = parts.upstream.history.topic().is_deleted();
+        let is_deleted = parts.upstream.history().topic().is_deleted();
         let is_reported = self.resume.has_reported_copy(is_deleted);
         if is_reported && parts.checkpoint.settle_unacked_copies() {
             ctx.request_turn_at(Some(ctx.now.mono));
@@ -275,9 +275,9 @@ impl Feed {
             return;
         }
         if has_failed {
-            parts.destination.leader.leave_lost_node(ctx);
+            parts.destination.leader_mut().leave_lost_node(ctx);
         }
-        parts.destination.leader.begin_resume(ctx);
+        parts.destination.leader_mut().begin_resume(ctx);
         if !ctx.conns.is_up(parts.upstream.conn()) || !ctx.conns.is_up(parts.destination.conn()) {
             return;
         }
@@ -309,7 +309,7 @@ impl Feed {
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
         let reason = if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER };
         self.parts.set_status(ctx, reason, "");
-        if self.stage != FeedStage::Paused && !self.parts.destination.writer.is_waiting() {
+        if self.stage != FeedStage::Paused && !self.parts.destination.writer().is_waiting() {
             self.parts.checkpoint.pause(self.has_resumed());
             self.leave_stage_for(ctx, FeedStage::Paused);
             self.restart_grace_periods(self.parts.upstream.conn());
@@ -321,8 +321,8 @@ impl Feed {
     /// requests a last save.
     fn drain(&mut self, ctx: &mut Ctx<'_>) {
         self.parts.set_status(ctx, reason::DRAINING, "");
-        self.parts.destination.writer.clear_queue();
-        if self.parts.destination.writer.is_waiting() {
+        self.parts.destination.writer_mut().clear_queue();
+        if self.parts.destination.writer().is_waiting() {
             return;
         }
         let was_copying = self.has_resumed();
@@ -340,7 +340,7 @@ impl Feed {
 
     /// Whether the log for which `on_history_changed` has stopped the feed is gone too.
     fn has_stopped_for_missing_log(&self) -> bool {
-        self.parts.upstream.history.is_stop_outdated()
+        self.parts.upstream.history().is_stop_outdated()
             && self.parts.health.has_reason(reason::HISTORY_CHANGED)
     }
 
@@ -377,7 +377,7 @@ impl Feed {
             FeedTransition::ReadBackOversize(sample) => self.resume.oversize_sample = Some(sample),
             FeedTransition::MoveToNode(node) => {
                 self.leave_stage_for(ctx, next);
-                return self.parts.destination.leader.use_node(ctx, Some(&node));
+                return self.parts.destination.leader_mut().use_node(ctx, Some(&node));
             }
             FeedTransition::DestinationBehind(detail) => {
                 self.resume.destination_behind_detail = Some(detail)
@@ -420,7 +420,7 @@ impl Feed {
     }
 
     fn request_new_destination(&mut self, ctx: &mut Ctx<'_>) {
-        self.parts.destination.leader.restart_at_configured();
+        self.parts.destination.leader_mut().restart_at_configured();
         self.leave_stage_for(ctx, FeedStage::Recreating);
         let feed = self.parts.config.id;
         ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
@@ -440,7 +440,7 @@ impl Feed {
         self.parts.report_error(ctx, reason, detail);
         self.leave_stage_for(ctx, FeedStage::Ended);
         self.parts.health.stop_cause = cause;
-        self.parts.upstream.history.handle_stop();
+        self.parts.upstream.history_mut().handle_stop();
         if self.entry().is_some() {
             // Save the checkpoint, so that the error count survives a restart of the
             // daemon.
@@ -451,9 +451,9 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history.handle_resumed();
-        parts.destination.leader.end_resume();
-        parts.destination.writer.restart(end);
+        parts.upstream.history_mut().handle_resumed();
+        parts.destination.leader_mut().end_resume();
+        parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
         parts.health.record_progress(ctx.now.mono);
         parts.buffers.return_query_memory(ctx);
@@ -468,11 +468,11 @@ impl Feed {
     /// Leaves the current stage for `next`. Queued records are dropped and requests in flight are
     /// abandoned, so the outcome of a send in flight becomes unknown.
     fn leave_stage_for(&mut self, ctx: &mut Ctx<'_>, next: FeedStage) {
-        if self.parts.destination.writer.is_waiting() {
+        if self.parts.destination.writer().is_waiting() {
             self.parts.abandon_send(ctx, false);
         }
-        self.parts.destination.writer.clear_queue();
-        self.parts.upstream.reader.reconnected();
+        self.parts.destination.writer_mut().clear_queue();
+        self.parts.upstream.reader_mut().reconnected();
         self.poller.stop();
         self.parts.bad_records.abandon_dead_letter();
         self.parts.abandon_requests(ctx);
@@ -558,7 +558,7 @@ impl Feed {
         use RequestPurpose::Earliest;
         let Feed { parts, poller, .. } = self;
         if purpose == RequestPurpose::Poll && poller.read_ahead.is_reply_for_range(ctx) {
-            let partition = (parts.config.partition, &mut parts.upstream.reader);
+            let partition = (parts.config.partition, parts.upstream.reader_mut());
             poller.read_ahead.handle_reply(partition, &mut parts.buffers, ctx, conn, reply);
             return Continue(());
         }
@@ -576,7 +576,7 @@ impl Feed {
                     parts.set_status(ctx, reason, detail);
                     return Continue(());
                 }
-                RequestPurpose::Send => parts.destination.writer.put_back(),
+                RequestPurpose::Send => parts.destination.writer_mut().put_back(),
                 _ => {}
             }
             return retry_later(reason, detail);
@@ -680,7 +680,7 @@ impl Feed {
         let may_change_node = ctx.conns.clusters.view(&self.parts.config.plan.from.key).is_some();
         let needs_comparison = (is_fault || may_change_node)
             && self.parts.checkpoint.state_entry().last.is_some()
-            && self.parts.upstream.reader.last_read().is_none();
+            && self.parts.upstream.reader().last_read().is_none();
         // Records that wait for a lookup must not keep the oversize permit during an outage.
         let blocks_permit = is_fault
             && self.poller.later_tie.holds_records()
@@ -719,7 +719,7 @@ impl Feed {
     }
 
     pub fn handle_event(&mut self, event: MirrorEvent) {
-        self.parts.upstream.history.handle_event(&event, &self.parts.checkpoint);
+        self.parts.upstream.history_mut().handle_event(&event, &self.parts.checkpoint);
         let findings = &mut self.control_findings;
         match event {
             MirrorEvent::Recalled { stop, .. } => {
@@ -746,7 +746,7 @@ impl Feed {
             | MirrorEvent::EndAfterRename { .. }
             | MirrorEvent::Discovered
             | MirrorEvent::Retire => {}
-            MirrorEvent::PartitionChanged => self.parts.upstream.reader.nudge(),
+            MirrorEvent::PartitionChanged => self.parts.upstream.reader_mut().nudge(),
             MirrorEvent::UpstreamDeleted(is_deleted) => {
                 let ends_stop = is_deleted && self.parts.health.is_error();
                 if ends_stop || matches!(self.stage, FeedStage::BackingOff(_)) {
@@ -768,8 +768,8 @@ impl Feed {
     pub fn handle_cluster_view(&mut self, ctx: &mut Ctx<'_>) {
         let destination = &self.parts.destination;
         if self.stage == FeedStage::Copying
-            && destination.writer.is_empty()
-            && let Some(node) = destination.leader.node_without_lost_tail(ctx)
+            && destination.writer().is_empty()
+            && let Some(node) = destination.leader().node_without_lost_tail(ctx)
         {
             self.apply_transition(ctx, Break(FeedTransition::MoveToNode(node)));
         }
@@ -834,14 +834,14 @@ impl Feed {
 
     fn recheck_destination_topic(&mut self, ctx: &mut Ctx<'_>) {
         if !matches!(self.stage, FeedStage::Recreating | FeedStage::Closing(_) | FeedStage::Ended) {
-            let restart = self.parts.destination.leader.restart_at_configured();
+            let restart = self.parts.destination.leader_mut().restart_at_configured();
             self.apply_transition(ctx, Break(restart));
         }
     }
 
     /// Returns the view from which the shard makes its status report.
     pub fn report(&self) -> FeedReport<'_> {
-        let history = &self.parts.upstream.history;
+        let history = self.parts.upstream.history();
         let is_copy_in_doubt = match self.stage {
             FeedStage::Saving(_) | FeedStage::Copying | FeedStage::Dormant => false,
             FeedStage::Recreating => true,

@@ -242,7 +242,7 @@ impl MirrorFeedComponents {
     /// The part of the feed that most steps of a resume work on.
     pub fn copy(&mut self) -> CopyState<'_> {
         let MirrorFeedComponents { config, destination, checkpoint, upstream, .. } = self;
-        CopyState { config, destination, checkpoint, history: &mut upstream.history }
+        CopyState { config, destination, checkpoint, history: upstream.history_mut() }
     }
 
     /// Sends a request to the side that `purpose` belongs to. `limit` is the largest reply, in
@@ -338,7 +338,7 @@ impl MirrorFeedComponents {
     pub fn look_up_topic(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) {
         self.rtt.handle_request(purpose, ctx.now);
         if is_upstream(purpose) {
-            self.upstream.history.handle_lookup_sent(ctx.now.mono);
+            self.upstream.history_mut().handle_lookup_sent(ctx.now.mono);
         }
         self.look_up_topic_on_conn(ctx, self.conn_for(purpose), purpose);
     }
@@ -443,9 +443,9 @@ impl MirrorFeedComponents {
 
     /// Requests the oversize permit once a poll is due and the feed holds no other messages.
     pub fn request_permit_when_idle(&mut self, ctx: &mut Ctx<'_>) {
-        if ctx.now.mono < self.upstream.reader.next_at() {
-            ctx.request_turn_at(Some(self.upstream.reader.next_at()));
-        } else if self.destination.writer.is_empty()
+        if ctx.now.mono < self.upstream.reader().next_at() {
+            ctx.request_turn_at(Some(self.upstream.reader().next_at()));
+        } else if self.destination.writer().is_empty()
             && self.buffers.poll_reservation.total() == 0
             && !ctx.commit_lane.failing()
         {
@@ -468,10 +468,10 @@ impl MirrorFeedComponents {
 
     /// Passes new records to the writer. The time for which they wait counts from now.
     pub fn queue_for_sending(&mut self, now: Millis, run: Run) {
-        if self.destination.writer.is_empty() {
+        if self.destination.writer().is_empty() {
             self.health.record_progress(now);
         }
-        self.destination.writer.push(run);
+        self.destination.writer_mut().push(run);
     }
 
     /// Tells `health` whether messages are waiting to be copied, because only then can the feed be
@@ -479,8 +479,8 @@ impl MirrorFeedComponents {
     pub fn track_progress(&mut self, now: Millis, is_starved: bool) {
         let position = self.checkpoint.position();
         let has_work = is_starved
-            || !self.destination.writer.is_empty()
-            || (self.upstream.reader.reported_end() > position
+            || !self.destination.writer().is_empty()
+            || (self.upstream.reader().reported_end() > position
                 && !self.upstream.throttle.has_delayed_recently(now));
         self.health.track_backlog(now, position, has_work);
     }

@@ -47,8 +47,8 @@ impl<'a> FeedReport<'a> {
     /// is recorded as a gap. The lag of another log is unknown, because it has no position yet.
     fn known_end(self, clusters: &KnownClusters) -> Option<u64> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = self.parts;
-        let reader = &upstream.reader;
-        let history = &upstream.history;
+        let reader = upstream.reader();
+        let history = upstream.history();
         let majority_end = self.majority_end(clusters);
         let end = upstream.highest_known_end().max(majority_end);
         let is_absent = self.absent_at(clusters).is_some();
@@ -80,24 +80,24 @@ impl<'a> FeedReport<'a> {
     }
 
     fn evidence(self, clusters: &KnownClusters) -> &Evidence {
-        self.parts.upstream.history.node().evidence(clusters)
+        self.parts.upstream.history().node().evidence(clusters)
     }
 
     /// The partition's end offset at a majority of the nodes, or 0 if that is not known.
     fn majority_end(self, clusters: &KnownClusters) -> u64 {
         let FeedConfig { topic, partition, .. } = &self.parts.config;
-        let created_at = self.parts.upstream.history.topic_created_at();
+        let created_at = self.parts.upstream.history().topic_created_at();
         self.evidence(clusters).end(&topic.upstream, created_at, *partition)
     }
 
     /// See [`Evidence::date_end`].
     fn date_end(self, clusters: &KnownClusters, seen_at: Option<Millis>) -> Option<Millis> {
-        let created_at = self.parts.upstream.history.topic_created_at();
+        let created_at = self.parts.upstream.history().topic_created_at();
         self.evidence(clusters).date_end(&self.parts.config.topic.upstream, created_at, seen_at?)
     }
 
     fn absent_at(self, clusters: &KnownClusters) -> Option<Millis> {
-        self.parts.upstream.history.absent_at(self.parts.config.partition, clusters)
+        self.parts.upstream.history().absent_at(self.parts.config.partition, clusters)
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
@@ -109,7 +109,7 @@ impl<'a> FeedReport<'a> {
         clusters: &KnownClusters,
     ) -> Condition {
         let FeedConfig { topic, partition, .. } = &self.parts.config;
-        let history = &self.parts.upstream.history;
+        let history = self.parts.upstream.history();
         let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
         // Without a majority, the node may be one that has returned with an empty disk.
         let is_credible = history.topic().is_deleted() || self.evidence(clusters).is_current();
@@ -137,7 +137,7 @@ impl<'a> FeedReport<'a> {
     ) -> (&'a SourceKey, Option<Millis>) {
         let MirrorFeedComponents { config, upstream, .. } = self.parts;
         let ended_at = self.cut_over_at().or(self.absent_at(clusters));
-        let polled_at = self.date_end(clusters, upstream.reader.end_confirmed_at());
+        let polled_at = self.date_end(clusters, upstream.reader().end_confirmed_at());
         (&config.plan.key, ended_at.or(polled_at))
     }
 
@@ -150,7 +150,7 @@ impl<'a> FeedReport<'a> {
         clusters: &KnownClusters,
     ) -> Option<(FeedId, Millis)> {
         let config = &self.parts.config;
-        let reader = &self.parts.upstream.reader;
+        let reader = self.parts.upstream.reader();
         let is_following = self.is_copying
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
@@ -221,7 +221,7 @@ impl<'a> FeedReport<'a> {
             epoch: entry.epoch,
             upstream_node: node(self.parts.upstream.conn()),
             downstream_node: node(self.parts.destination.conn()),
-            foreign_nodes: self.parts.destination.leader.quarantine.shown(),
+            foreign_nodes: self.parts.destination.leader().quarantine.shown(),
             sends: rtt.acked_send_count,
             sent_records: rtt.acked_record_count,
             round_trip: rtt.min_round_trip(),

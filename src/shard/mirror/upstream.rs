@@ -37,10 +37,10 @@ pub(crate) struct Upstream {
     pub long_poll_messages: Option<Polled>,
     /// The time of the poll whose proof was last sent to the other feeds of the topic.
     pub proof_shared_at: Option<Millis>,
-    pub reader: Reader,
+    reader: Reader,
     /// The reader's cursor at the latest [`Upstream::confirm_end_if_read`].
     previous_cursor: u64,
-    pub history: UpstreamHistory,
+    history: UpstreamHistory,
     pub throttle: Throttle,
     /// Whether a lookup on the current connection has shown the expected topic.
     is_topic_verified: bool,
@@ -74,6 +74,23 @@ impl Upstream {
 
     pub fn conn(&self) -> ConnId {
         self.history.node().conn
+    }
+
+    pub fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    /// The reader, to poll with. Only [`Upstream::seek`] may move its cursor to another position.
+    pub fn reader_mut(&mut self) -> &mut Reader {
+        &mut self.reader
+    }
+
+    pub fn history(&self) -> &UpstreamHistory {
+        &self.history
+    }
+
+    pub fn history_mut(&mut self) -> &mut UpstreamHistory {
+        &mut self.history
     }
 
     pub fn primary(&self) -> u8 {
@@ -210,6 +227,11 @@ impl Upstream {
         if checkpoint.is_at_initial_offset(initial) {
             self.reader.wait_for_cursor();
         }
+    }
+
+    /// Continues at the cursor without the message before it, which cannot be read again.
+    pub fn forget_anchor(&mut self) {
+        self.reader.seek(self.reader.cursor(), None);
     }
 
     /// The next recorded gap. Polls must end before it.

@@ -230,7 +230,7 @@ impl BadRecords {
     ) {
         let Some(series) = self.consecutive_skips.take() else { return };
         checkpoint.undo_skips(ctx, series.offsets.start);
-        destination.writer.limit_messages_per_send(series.offsets, 1);
+        destination.writer_mut().limit_messages_per_send(series.offsets, 1);
     }
 }
 

@@ -121,7 +121,7 @@ impl DeadLetterWriter {
                 LetterAttempts { offset: pending_skip.offset, ..LetterAttempts::default() };
         }
         let conn = match &self.alternative_node {
-            Some(node) => parts.destination.leader.connect_to_other_node(ctx, node),
+            Some(node) => parts.destination.leader_mut().connect_to_other_node(ctx, node),
             None => parts.destination.conn(),
         };
         match ctx.conns.reach(conn, ctx.now.mono) {
@@ -279,7 +279,7 @@ impl DeadLetterWriter {
             DeadLetterStep::CreateStream | DeadLetterStep::CreateTopic => WriteKind::Metadata,
             DeadLetterStep::Send | DeadLetterStep::IdentifyNode => WriteKind::Send,
         };
-        let nodes = parts.destination.leader.candidates(ctx, kind);
+        let nodes = parts.destination.leader().candidates(ctx, kind);
         let own_node = ctx.conns.slot(parts.destination.conn()).address();
         let here = self.alternative_node.as_deref().unwrap_or(own_node);
         self.alternative_node = self.walk.next_node(ctx.now.mono, here, nodes);
@@ -308,7 +308,7 @@ impl LetterAttempts {
                 && self.unanswered_sends % MOST_UNANSWERED_SENDS != MOST_UNANSWERED_SENDS - 1;
         self.last_sent_content =
             if is_storable { self.fullest_allowed_content } else { LetterContent::Description };
-        let first = parts.destination.writer.first_queued_message();
+        let first = parts.destination.writer().first_queued_message();
         let message = first.filter(|message| message.offset == pending_skip.offset);
         let (own_headers, payload) = match self.last_sent_content {
             LetterContent::Message => (message?.user_headers, message?.payload),

@@ -75,7 +75,7 @@ impl TopicLookupFindings {
         if !is_copying {
             return Continue(());
         }
-        let is_idle = parts.destination.writer.is_empty()
+        let is_idle = parts.destination.writer().is_empty()
             && parts.health.time_since_progress(ctx.now.mono) >= RESUME_RECHECK_DELAY;
         let expected_end =
             parts.checkpoint.expected_destination_end().filter(|end| is_idle && *end > 0);
@@ -221,7 +221,7 @@ impl TopicLookupFindings {
             Ok(Reply::Polled(polled)) => polled.count > 0 || polled.current_offset > 0,
             _ => false,
         };
-        match has_end || !parts.destination.writer.is_empty() {
+        match has_end || !parts.destination.writer().is_empty() {
             true => self.empty_destination_period = None,
             false if !parts.config.is_balanced() => {
                 return Break(FeedTransition::ResumeAgain);

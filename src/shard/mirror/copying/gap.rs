@@ -137,10 +137,10 @@ impl GapDetector {
         };
         let message = records.iter().flat_map(Record::messages).next();
         let first = message.map(|message| message.offset);
-        let cursor = upstream.reader.cursor();
+        let cursor = upstream.reader().cursor();
         let end = end_of_empty_reply(polled);
         let is_all_read =
-            upstream.history.message_count() <= cursor.saturating_sub(self.log_start_offset);
+            upstream.history().message_count() <= cursor.saturating_sub(self.log_start_offset);
         let without_expiry = |from| ShownLog {
             may_have_expired: false,
             ..shown_log(from, cursor, polled, &records)
@@ -155,7 +155,7 @@ impl GapDetector {
             OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
                 let saved =
                     checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
-                let last = upstream.reader.last_read().or(saved).filter(|(at, _)| *at >= offset);
+                let last = upstream.reader().last_read().or(saved).filter(|(at, _)| *at >= offset);
                 let before = last.map(|(at, message)| OffsetJumpQuery::Before(at, message));
                 self.schedule_next_query(found, before.unwrap_or(OffsetJumpQuery::Again));
             }
@@ -173,7 +173,7 @@ impl GapDetector {
                 self.jump_to_skip = Some(ExplainedOffsetJump::Hole(found))
             }
             OffsetJumpQuery::Again if first.is_none() && end == found && is_all_read => {
-                upstream.reader.ignore_stale_end_offset(end);
+                upstream.reader_mut().ignore_stale_end_offset(end);
             }
             _ => {
                 let why = format!(
@@ -200,8 +200,8 @@ impl GapDetector {
         earliest: Option<u64>,
         end: u64,
     ) -> JumpFinding {
-        let cursor = upstream.reader.cursor();
-        let counted = upstream.history.message_count();
+        let cursor = upstream.reader().cursor();
+        let counted = upstream.history().message_count();
         let why = match earliest {
             Some(earliest) if earliest > cursor => return JumpFinding::BeginsAt(earliest),
             None if counted > 0 => {
@@ -212,7 +212,7 @@ impl GapDetector {
             // Retention has removed only the previous message, which the poll wanted to compare. Go
             // on without it.
             Some(earliest) if earliest == cursor && found == cursor => {
-                upstream.reader.seek(cursor, None);
+                upstream.forget_anchor();
                 return JumpFinding::None;
             }
             Some(earliest) if earliest < cursor && found > cursor => {
@@ -238,14 +238,14 @@ impl GapDetector {
         ctx: &mut Ctx<'_>,
         earliest: u64,
     ) -> Flow {
-        let cursor = upstream.reader.cursor();
+        let cursor = upstream.reader().cursor();
         if self.unconfirmed_gap_cursor.replace(cursor) != Some(cursor) {
             upstream.close(ctx);
             return Continue(());
         }
         self.unconfirmed_gap_cursor = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if upstream.history.topic().retention_may_have_removed() {
+            if upstream.history().topic().retention_may_have_removed() {
                 checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
@@ -262,7 +262,7 @@ impl GapDetector {
                 return fail(reason::OFFSET_EXPIRED, detail);
             }
             (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => earliest,
-            (_, InitialOffset::Latest) => upstream.reader.reported_end().max(earliest),
+            (_, InitialOffset::Latest) => upstream.reader().reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
         self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to, earliest));
@@ -273,12 +273,12 @@ impl GapDetector {
     /// been acked. Returns whether it has done so, and thereby changed the offset map.
     pub fn skip_when_acked(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
         let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
-        let writer = &destination.writer;
+        let writer = destination.writer();
         let end = writer.next_offset();
         match self.jump_to_skip.take_if(|_| writer.is_empty()) {
             Some(ExplainedOffsetJump::Gap(to, log_start)) => {
                 checkpoint.skip_as_gap(ctx, to, end);
-                upstream.history.handle_log_start(log_start);
+                upstream.history_mut().handle_log_start(log_start);
             }
             Some(ExplainedOffsetJump::Hole(to)) => checkpoint.continue_at(to, end),
             None => return false,
@@ -296,9 +296,10 @@ fn crash_lost_all_messages(
     checkpoint: &MirrorCheckpoint,
     earliest: u64,
 ) -> bool {
-    let has_read = upstream.reader.last_read().is_some() || checkpoint.state_entry().last.is_some();
+    let has_read =
+        upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_some();
     has_read
-        && earliest > upstream.reader.cursor()
+        && earliest > upstream.reader().cursor()
         && is_first_after_crash(earliest)
-        && !upstream.history.topic().retention_may_have_removed()
+        && !upstream.history().topic().retention_may_have_removed()
 }

@@ -121,12 +121,12 @@ impl FeedPoller {
     /// throttled, or has a fault.
     pub fn wait_cause(&self, parts: &MirrorFeedComponents) -> Option<FeedWaitCause> {
         let MirrorFeedComponents { upstream, destination, checkpoint, health, .. } = parts;
-        let reader = &upstream.reader;
+        let reader = upstream.reader();
         let backlog = reader.reported_end().saturating_sub(checkpoint.position());
         let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
         let is_free = health.has_reason(reason::RUNNING) && !upstream.is_throttled();
         let lacks_memory = self.awaited_memory_name().is_some() || self.read_ahead.lacks_memory;
-        (has_backlog && is_free).then(|| match destination.writer.waiting() {
+        (has_backlog && is_free).then(|| match destination.writer().waiting() {
             1.. => FeedWaitCause::Ack,
             0 if lacks_memory => FeedWaitCause::Memory,
             0 if self.read_ahead.is_disabled_by_conn_limit() => FeedWaitCause::SoleConnection,
@@ -153,20 +153,20 @@ impl FeedPoller {
         match self.later_tie.awaited().filter(|_| is_up) {
             Some(AwaitedProof::Lookup) => self.look_up_topic(parts, ctx),
             Some(AwaitedProof::Anchor) => {
-                let witness = parts.upstream.history.known_log(&parts.checkpoint).witness;
+                let witness = parts.upstream.history().known_log(&parts.checkpoint).witness;
                 let from = witness.message.map_or(0, |message| message.offset);
                 self.probe.send(parts, ctx, PollFrom::Offset(from));
                 return Continue(());
             }
             None => {}
         }
-        self.awaits_acks &= !parts.destination.writer.is_empty();
+        self.awaits_acks &= !parts.destination.writer().is_empty();
         if !is_up || self.awaits_acks || self.gap_detector.has_offsets_to_skip() {
             return Continue(());
         }
         if self.gap_detector.has_unexplained_jump() {
             // The query waits for a lookup in flight, because the topic may have been replaced.
-            let cursor = parts.upstream.reader.cursor();
+            let cursor = parts.upstream.reader().cursor();
             if !self.is_lookup_in_flight
                 && let Some(query) = self.gap_detector.next_query(cursor, &mut parts.buffers, ctx)
             {
@@ -177,13 +177,13 @@ impl FeedPoller {
         } else if self.probe.wants_first_message() {
             self.probe.send(parts, ctx, PollFrom::First);
         } else if let Some((offset, detail)) = self.unreadable_record.corrupt_record() {
-            if parts.destination.writer.is_empty() {
+            if parts.destination.writer().is_empty() {
                 ctx.request_turn_at(Some(ctx.now.mono));
                 let cause = BadRecordCause::Corrupt;
                 return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
             }
         } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
-            if parts.destination.writer.is_empty() {
+            if parts.destination.writer().is_empty() {
                 parts.checkpoint.move_past_recorded_gap(ctx, to);
                 parts.seek_reader_to_position(None);
                 ctx.request_turn_at(Some(ctx.now.mono));
@@ -198,7 +198,7 @@ impl FeedPoller {
     fn read(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, may_read_ahead: bool) {
         while !has_read_enough(parts)
             && let Some(run) =
-                self.read_ahead.take_next_run(&mut parts.upstream.reader, &mut parts.buffers, ctx)
+                self.read_ahead.take_next_run(parts.upstream.reader_mut(), &mut parts.buffers, ctx)
         {
             parts.queue_for_sending(ctx.now.mono, run);
             if parts.handle_primary_reply(parts.upstream.conn()) {
@@ -209,7 +209,7 @@ impl FeedPoller {
         let reads_ahead = may_read_ahead
             && is_making_progress(parts, ctx.now.mono)
             && self.read_ahead.request_ranges(parts, ctx);
-        let cursor = parts.upstream.reader.cursor();
+        let cursor = parts.upstream.reader().cursor();
         let is_covered = self.read_ahead.first_range_offset().is_some_and(|at| at <= cursor);
         if !has_read_enough(parts) && !is_covered {
             self.poll(parts, ctx, reads_ahead);
@@ -244,7 +244,7 @@ impl FeedPoller {
     /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
     /// reply can be checked against it.
     fn may_read_ahead(&self, parts: &MirrorFeedComponents) -> bool {
-        parts.upstream.reader.last_read().is_some() && self.is_undisturbed(parts)
+        parts.upstream.reader().last_read().is_some() && self.is_undisturbed(parts)
     }
 
     /// Whether no gap, bad record, oversize message, rate limit or outage needs attention.
@@ -254,7 +254,8 @@ impl FeedPoller {
             && !bad_records.has_pending_skip()
             && upstream.next_recorded_gap().is_none();
         let is_large = self.needs_oversize_permit || buffers.holds_or_awaits_permit();
-        let is_known = upstream.is_topic_verified() && upstream.reader.not_ready_since().is_none();
+        let is_known =
+            upstream.is_topic_verified() && upstream.reader().not_ready_since().is_none();
         is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_in_outage()
     }
 
@@ -277,7 +278,7 @@ impl FeedPoller {
         if !ctx.budget.reserve(reservation, bytes + bytes / 12, is_progressing) {
             return;
         }
-        match parts.upstream.reader.accept_long_poll_reply(polled) {
+        match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
             Some(run) => self.queue_run(parts, ctx, run, bytes),
             None => ctx.budget.arrived(reservation, 0, 0),
         }
@@ -327,13 +328,13 @@ impl FeedPoller {
         };
         let range_size = self.read_ahead.own_poll_bytes(parts, ctx);
         let size = range_size.unwrap_or_else(|| target_poll_bytes(parts));
-        let (count, bytes) = parts.upstream.reader.size_poll_to_whole_records(size);
+        let (count, bytes) = parts.upstream.reader().size_poll_to_whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
         let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
         let usual = bytes.max(range_size.unwrap_or(USUAL_BATCH.into()));
-        let target = usual.max(2 * parts.upstream.reader.dropped_reply().bytes).min(most);
+        let target = usual.max(2 * parts.upstream.reader().dropped_reply().bytes).min(most);
         let Some(mut poll) = plan_poll(&mut parts.upstream, &parts.rtt, ctx, target) else {
-            return ctx.request_turn_at(Some(parts.upstream.reader.next_at()));
+            return ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
         };
         self.trim_poll_to_readable_range(&parts.upstream, &mut poll);
         let Some(paced) = self.pacing_limits_for_poll(parts, ctx, poll, reads_ahead) else {
@@ -349,7 +350,7 @@ impl FeedPoller {
             feed: parts.config.id,
             source: &parts.config.plan.key,
             conns: [parts.upstream.conn(), parts.destination.conn()],
-            backlog_bytes: parts.upstream.reader.appetite(),
+            backlog_bytes: parts.upstream.reader().appetite(),
             target_bytes: size,
             available_bytes: most,
         };
@@ -413,7 +414,7 @@ impl FeedPoller {
         poll: PollRequest,
         reads_ahead: bool,
     ) -> Option<PollPacingLimits> {
-        let reader = &parts.upstream.reader;
+        let reader = parts.upstream.reader();
         let path = parts.path_for(ctx, RequestPurpose::Poll);
         let side_by_side = if reads_ahead { parallel_polls(parts, ctx) } else { 1 };
         let paths = &mut ctx.conns.paced_paths;
@@ -460,14 +461,14 @@ impl FeedPoller {
             && !ctx.conns.paced_paths.is_path_saturated(paced.path);
         parts.rtt.poll_measures_delay = is_probe;
         let most = if is_probe { 1 } else { paced.max_new_messages };
-        let poll = parts.upstream.reader.limit_poll_count(poll, most);
-        let is_tied = parts.upstream.reader.next_tie() != Tie::Later;
+        let poll = parts.upstream.reader().limit_poll_count(poll, most);
+        let is_tied = parts.upstream.reader().next_tie() != Tie::Later;
         self.later_tie.handle_poll_sent(is_tied);
-        let since = parts.upstream.reader.poll_sent_at(now, poll);
+        let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
         if parts.upstream.is_throttled() {
             parts.upstream.throttle.handle_poll();
         }
-        let expected = self.expected_bytes(&parts.upstream.reader, poll);
+        let expected = self.expected_bytes(parts.upstream.reader(), poll);
         let PollRequest { mut from, count, reserve } = poll;
         if let Some(offset) = offset_below_start(&parts.upstream) {
             from = PollFrom::Offset(offset);
@@ -480,7 +481,7 @@ impl FeedPoller {
             }
         }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
-        if !is_tied && parts.upstream.reader.has_known_backlog() {
+        if !is_tied && parts.upstream.reader().has_known_backlog() {
             // The lookup that the reply will need travels behind the poll, to save a round trip.
             self.look_up_topic(parts, ctx);
         }
@@ -514,13 +515,13 @@ impl FeedPoller {
         let partition = parts.config.partition;
         let is_same =
             info.is_some_and(|it| it.created_at == created_at && it.partition(partition).is_some());
-        if !is_same && self.sends_queue_first(&parts.destination.writer) {
+        if !is_same && self.sends_queue_first(parts.destination.writer()) {
             return Continue(());
         }
-        parts.upstream.history.check_lookup(&mut parts.checkpoint, ctx, info)?;
+        parts.upstream.history_mut().check_lookup(&mut parts.checkpoint, ctx, info)?;
         parts.upstream.mark_topic_verified();
-        let known = parts.upstream.history.known_log(&parts.checkpoint);
-        let first = parts.destination.writer.first_queued_message();
+        let known = parts.upstream.history().known_log(&parts.checkpoint);
+        let first = parts.destination.writer().first_queued_message();
         let head = first.as_ref().map(|first| (first.offset, fingerprint(first)));
         if let Some(head) = head.filter(|head| self.holds_witness(&known, head.0))
             && probe::judge(parts, ctx, &known, shown_message(head))? != ProbeOutcome::SameLog
@@ -529,7 +530,7 @@ impl FeedPoller {
         }
         let anchor = AnchorSize::of(&known, &parts.checkpoint, &parts.buffers);
         self.later_tie.handle_same_topic(anchor, head.map(|(_, message)| message))?;
-        if parts.upstream.reader.not_ready_since().is_none() {
+        if parts.upstream.reader().not_ready_since().is_none() {
             parts.set_status(ctx, reason::RUNNING, "");
         }
         Continue(())
@@ -579,14 +580,14 @@ impl FeedPoller {
             return Continue(());
         }
         if let Some((reason, detail)) =
-            parts.upstream.history.node().doubt_start(ctx, &known, start)
+            parts.upstream.history().node().doubt_start(ctx, &known, start)
         {
             parts.set_status(ctx, reason, detail);
-            parts.upstream.reader.sleep_until(ctx.now.mono + SHORT_LOG_POLL_PAUSE);
+            parts.upstream.reader_mut().sleep_until(ctx.now.mono + SHORT_LOG_POLL_PAUSE);
             return Continue(());
         }
         let MirrorFeedComponents { config, upstream, checkpoint, .. } = parts;
-        upstream.history.adopt_witness(checkpoint, shown.first);
+        upstream.history_mut().adopt_witness(checkpoint, shown.first);
         self.gap_detector.handle_expired_offsets(config, upstream, checkpoint, ctx, start)
     }
 
@@ -605,10 +606,10 @@ impl FeedPoller {
         self.latest_reply_bytes = bytes;
         let below_start = message_below_start(&parts.upstream, &polled);
         let outcome = if answered == asked && below_start.is_some() {
-            parts.upstream.reader.unanswered();
+            parts.upstream.reader_mut().unanswered();
             Outcome::OtherHistory(String::new())
         } else if answered == asked {
-            parts.upstream.reader.handle_reply(now, polled, ctx.reply_verification.take())
+            parts.upstream.reader_mut().handle_reply(now, polled, ctx.reply_verification.take())
         } else {
             Outcome::Wrong(format!(
                 "polled partition {asked}, but the reply is for partition {answered}"
@@ -618,7 +619,7 @@ impl FeedPoller {
         if !has_records {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
         }
-        let has_more = parts.upstream.reader.reported_end() > parts.upstream.reader.cursor();
+        let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
         count_toward_rate_limit(&mut parts.upstream, ctx, bytes, has_records || has_more);
         let keeps_permit =
             matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
@@ -635,9 +636,9 @@ impl FeedPoller {
             }
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.
-            Outcome::Idle if parts.upstream.reader.not_ready_since().is_some() => {}
+            Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
             Outcome::Idle => {
-                if parts.destination.writer.is_empty() && !has_more {
+                if parts.destination.writer().is_empty() && !has_more {
                     // Nothing is left to send, so earlier failures no longer matter.
                     parts.destination.handle_caught_up();
                     parts.health.clear_failures();
@@ -647,10 +648,10 @@ impl FeedPoller {
             Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
             Outcome::Jump { found } => self.gap_detector.set_unexplained_jump(Some(found)),
             Outcome::Wrong(detail) => parts.reject_reply(ctx, detail),
-            Outcome::OtherHistory(_) if self.sends_queue_first(&parts.destination.writer) => {}
+            Outcome::OtherHistory(_) if self.sends_queue_first(parts.destination.writer()) => {}
             Outcome::OtherHistory(_) => {
                 let shown =
-                    below_start.or(parts.upstream.reader.other_message().map(shown_message));
+                    below_start.or(parts.upstream.reader().other_message().map(shown_message));
                 shown.map_or(Continue(()), |shown| handle_contradiction(parts, ctx, shown))?
             }
             Outcome::Bad(error) => {
@@ -664,7 +665,7 @@ impl FeedPoller {
 
     fn report_running(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) {
         if !self.later_tie.holds_records() {
-            parts.upstream.history.handle_same_log(&parts.checkpoint);
+            parts.upstream.history_mut().handle_same_log(&parts.checkpoint);
             self.probe.handle_same_log();
         }
         parts.backoff.reset();
@@ -679,10 +680,10 @@ impl FeedPoller {
         detail: String,
     ) -> Flow {
         let now = ctx.now.mono;
-        let since = parts.upstream.reader.not_ready_since().unwrap_or(now);
-        let end = parts.upstream.reader.reported_end();
-        if end < parts.upstream.reader.cursor() {
-            if !self.sends_queue_first(&parts.destination.writer) {
+        let since = parts.upstream.reader().not_ready_since().unwrap_or(now);
+        let end = parts.upstream.reader().reported_end();
+        if end < parts.upstream.reader().cursor() {
+            if !self.sends_queue_first(parts.destination.writer()) {
                 self.probe.handle_short_log(parts, ctx)?;
             }
         } else if now.since(since) >= parts.config.plan.reset_grace {
@@ -691,12 +692,12 @@ impl FeedPoller {
             self.gap_detector.set_unexplained_jump(Some(end));
             return Continue(());
         }
-        let (reason, detail) = parts.upstream.history.node().describe_doubt(ctx, since, detail);
+        let (reason, detail) = parts.upstream.history().node().describe_doubt(ctx, since, detail);
         if !parts.health.has_reason(reason) {
             parts.checkpoint.record_error(detail.clone());
         }
         parts.set_status(ctx, reason, detail);
-        parts.upstream.reader.sleep_until(now + SHORT_LOG_POLL_PAUSE);
+        parts.upstream.reader_mut().sleep_until(now + SHORT_LOG_POLL_PAUSE);
         parts.upstream.require_topic_lookup();
         Continue(())
     }
@@ -732,28 +733,28 @@ impl FeedPoller {
                 let detail = format!(
                     "the message at upstream offset {} needs a frame of {size} bytes, at most \
                      {OVERSIZE_PERMIT_BYTES} can be buffered",
-                    parts.upstream.reader.cursor()
+                    parts.upstream.reader().cursor()
                 );
                 if !is_poll {
                     return fail(reason::BAD_RECORD, detail);
                 }
-                let offset = parts.upstream.reader.cursor();
+                let offset = parts.upstream.reader().cursor();
                 let cause = BadRecordCause::TooLarge;
                 parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail)?;
                 return Break(FeedTransition::ResumeAgain);
             }
             Failure::TooLarge { size } if is_poll => {
-                parts.upstream.reader.too_large(u64::from(*size))
+                parts.upstream.reader_mut().too_large(u64::from(*size))
             }
             Failure::TooLarge { .. } => {
                 self.needs_oversize_permit = true;
-                parts.upstream.reader.unanswered();
+                parts.upstream.reader_mut().unanswered();
             }
-            _ if is_poll => parts.upstream.reader.unanswered(),
+            _ if is_poll => parts.upstream.reader_mut().unanswered(),
             _ => {}
         }
         // Let another feed use the oversize permit until the poll is repeated.
-        parts.buffers.release_unused_permit(ctx, parts.upstream.reader.is_waiting());
+        parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
         if let Failure::Refused(code) = *failure {
             let (reason, detail) = match code {
                 ServerError::UNAUTHORIZED => {
@@ -762,11 +763,11 @@ impl FeedPoller {
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
             // The lookup below shows whether a topic of a pattern was merely deleted.
-            let is_discovered = parts.upstream.history.topic().is_discovered();
+            let is_discovered = parts.upstream.history().topic().is_discovered();
             if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
                 parts.set_status(ctx, reason, detail);
             }
-            parts.upstream.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+            parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.upstream.require_topic_lookup();
             if (ServerError { code }).is_unauthenticated() {
                 parts.upstream.close(ctx);
@@ -786,7 +787,7 @@ fn plan_poll(
     let now = ctx.now.mono;
     let limits_bytes = ctx.conns.slot(upstream.conn()).capabilities.limits_bytes;
     let distance = rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
-    let reader = &mut upstream.reader;
+    let reader = upstream.reader_mut();
     reader.server_caps_reply_bytes = limits_bytes;
     reader.can_poll_by_time = ctx.conns.can_send_calls;
     reader.set_long_round_trip(distance);
@@ -824,8 +825,8 @@ fn rate_limited_message_count(
     if !upstream.is_throttled() || buffers.has_oversize_permit() {
         return Some(count);
     }
-    let reader = &upstream.reader;
-    let message = upstream.reader.message_size();
+    let reader = upstream.reader();
+    let message = upstream.reader().message_size();
     let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
     let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
     let demand = PollByteDemand {
@@ -850,12 +851,12 @@ fn count_toward_rate_limit(upstream: &mut Upstream, ctx: &mut Ctx<'_>, bytes: u6
 pub(crate) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
     // A reply that ends with a whole record may have as little as half of the requested size.
     let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
-    let expected = parts.destination.writer.waiting() + target_poll_bytes(parts).min(size) / 2;
+    let expected = parts.destination.writer().waiting() + target_poll_bytes(parts).min(size) / 2;
     let most = match expected > size {
         _ if parts.buffers.has_oversize_permit() => 1,
         // Two replies are enough: one that is being sent, and one that is ready for the next send.
         true => 2,
         false => PARTS_MOST,
     };
-    parts.upstream.reader.is_waiting() || parts.buffers.poll_reservation.replies() >= most
+    parts.upstream.reader().is_waiting() || parts.buffers.poll_reservation.replies() >= most
 }

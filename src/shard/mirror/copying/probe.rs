@@ -75,7 +75,7 @@ impl LogProbe {
             Some(PollFrom::Offset(offset)) => Some(offset),
             _ => None,
         };
-        let known = parts.upstream.history.known_log(&parts.checkpoint);
+        let known = parts.upstream.history().known_log(&parts.checkpoint);
         let records = polled.scan(Verify::Full).unwrap_or_default();
         let shown = shown_log(offset.unwrap_or(0), known.end, polled, &records);
         let outcome = judge(parts, ctx, &known, shown)?;
@@ -107,9 +107,9 @@ impl LogProbe {
         ctx: &mut Ctx<'_>,
     ) -> Flow {
         let known = log_read(parts);
-        let end = parts.upstream.reader.reported_end();
+        let end = parts.upstream.reader().reported_end();
         judge(parts, ctx, &known, ShownLog::new(known.end, None, end))?;
-        let has_messages = end > 0 || parts.upstream.history.message_count() > 0;
+        let has_messages = end > 0 || parts.upstream.history().message_count() > 0;
         self.wants_first_message = has_messages && !self.is_first_too_large;
         Continue(())
     }
@@ -117,9 +117,9 @@ impl LogProbe {
 
 /// The log up to the reader's cursor, which may be ahead of the position.
 pub(crate) fn log_read(parts: &MirrorFeedComponents) -> KnownLog {
-    let mut known = parts.upstream.history.known_log(&parts.checkpoint);
-    let last = parts.upstream.reader.last_read();
-    known.end = parts.upstream.reader.cursor();
+    let mut known = parts.upstream.history().known_log(&parts.checkpoint);
+    let last = parts.upstream.reader().last_read();
+    known.end = parts.upstream.reader().cursor();
     known.witness.message = last.map(|(at, it)| known_message(at, &it)).or(known.witness.message);
     known
 }
@@ -131,7 +131,7 @@ pub(crate) fn judge(
     known: &KnownLog,
     shown: ShownLog,
 ) -> Flow<ProbeOutcome> {
-    let history = &mut parts.upstream.history;
+    let history = parts.upstream.history_mut();
     let describe = |ending: Ending| ending.describe(known, &shown);
     let doubt = match history.judge_poll(ctx, known, shown) {
         Verdict::Continue => return Continue(ProbeOutcome::SameLog),
@@ -160,7 +160,7 @@ pub(crate) fn handle_contradiction(
 ) -> Flow {
     let known = log_read(parts);
     match judge(parts, ctx, &known, shown)? {
-        ProbeOutcome::SameLog => parts.upstream.reader.seek(known.end, None),
+        ProbeOutcome::SameLog => parts.upstream.forget_anchor(),
         ProbeOutcome::Short | ProbeOutcome::AskAgain => parts.upstream.close(ctx),
     }
     Continue(())
@@ -175,8 +175,8 @@ pub(crate) fn shown_message((offset, message): (u64, Fingerprint)) -> ShownLog {
 /// A reader at the log's start has no anchor, so it polls from the offset before. The same log has
 /// no message there, and a new one would have.
 pub(crate) fn offset_below_start(upstream: &Upstream) -> Option<u64> {
-    let cursor = upstream.reader.cursor();
-    (upstream.history.begins_at(cursor) && upstream.reader.last_read().is_none())
+    let cursor = upstream.reader().cursor();
+    (upstream.history().begins_at(cursor) && upstream.reader().last_read().is_none())
         .then(|| cursor - 1)
 }
 

@@ -173,7 +173,7 @@ impl ReadAhead {
         let mut quota = None;
         loop {
             let allowance = ctx.conns.paced_paths.max_request_bytes(path, polls);
-            let fitting = parts.upstream.reader.messages_fitting_bytes(allowance, may_cut);
+            let fitting = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
             if fitting < TARGET_MESSAGES_PER_RANGE / 2 {
                 // Each range reads one message twice. With so few messages in a range, that would
                 // waste too much bandwidth.
@@ -212,13 +212,13 @@ impl ReadAhead {
         most: u64,
         is_link_full: bool,
     ) -> Option<NextRange> {
-        let (count, bytes) = parts.upstream.reader.size_read_ahead_poll(range_bytes(parts), most);
+        let (count, bytes) = parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
         // The messages of a dropped reply are left to the feed's own poll, which has room for them.
         let start = last
-            .max(parts.upstream.reader.requested_end_offset())
-            .max(parts.upstream.reader.dropped_reply().end_offset);
-        let backlog = parts.upstream.reader.end().saturating_sub(start) / u64::from(count);
+            .max(parts.upstream.reader().requested_end_offset())
+            .max(parts.upstream.reader().dropped_reply().end_offset);
+        let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
         let least = if backlog > 0 { MIN_OVERTAKING_RANGES } else { 1 };
         let late = first_late_range_index(arrivals, least).filter(|_| !is_link_full);
@@ -260,7 +260,7 @@ impl ReadAhead {
         self.lacks_memory =
             !ctx.budget.has_room_to_read_ahead(&parts.buffers.poll_reservation, room);
         let count = offsets.end - offsets.start + 1;
-        let expected = count.saturating_mul(parts.upstream.reader.likely_message_size());
+        let expected = count.saturating_mul(parts.upstream.reader().likely_message_size());
         let path = parts.path_for(ctx, RequestPurpose::Poll);
         if self.lacks_memory
             || !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, expected)
@@ -273,7 +273,7 @@ impl ReadAhead {
             feed_conn: parts.upstream.conn(),
             // A second request would wait behind the first one on the same connection.
             stalled_conn: is_repeat.then(|| self.ranges[index - 1].conn),
-            is_feed_stalled: self.ranges.is_empty() && !parts.upstream.reader.is_waiting(),
+            is_feed_stalled: self.ranges.is_empty() && !parts.upstream.reader().is_waiting(),
             can_split_polls: next.max_request_bytes >= 2 * MIN_REQUEST_BYTES,
             quota,
             max_conns_worth_opening: usize::try_from(backlog / BACKLOG_RANGES_PER_NEW_CONN)
@@ -308,7 +308,7 @@ impl ReadAhead {
     /// The size to which the feed's own poll is limited while its backlog is read in ranges. Larger
     /// polls of many feeds would take the memory that the ranges need.
     pub fn own_poll_bytes(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Option<u64> {
-        let reader = &parts.upstream.reader;
+        let reader = parts.upstream.reader();
         let bytes = range_bytes(parts);
         let backlog = (reader.end() - reader.cursor()).saturating_mul(reader.message_size());
         let reads_ranges = backlog > bytes && self.may_request(parts, ctx);
@@ -320,7 +320,7 @@ impl ReadAhead {
         is_far
             && !ctx.conns.slot(parts.upstream.conn()).is_near
             && !self.is_disabled_by_conn_limit()
-            && parts.upstream.reader.size_read_ahead_poll(range_bytes(parts), u64::MAX).0
+            && parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), u64::MAX).0
                 >= MIN_MESSAGES_PER_RANGE
             && ctx.now.mono >= self.paused_until
     }
@@ -411,7 +411,7 @@ pub(crate) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usi
 /// because the poll is then rounded down to whole records. Otherwise a range would have only one
 /// record of just over 1 MiB, and the server would read two to answer it, because of the overlap.
 fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
-    let reader = &parts.upstream.reader;
+    let reader = parts.upstream.reader();
     let wanted = (READ_AHEAD_POLL_BYTES + reader.record_bytes().min(READ_AHEAD_POLL_BYTES) / 2)
         .max(reader.message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
     wanted.min(parts.config.plan.max_batch_bytes.into())

@@ -89,7 +89,7 @@ impl ReadBack {
             return Continue(());
         }
         // The reply to either request gives the feed its next turn.
-        if parts.destination.writer.is_waiting() || parts.buffers.is_checking_destination() {
+        if parts.destination.writer().is_waiting() || parts.buffers.is_checking_destination() {
             return Continue(());
         }
         if sample.len > MAX_BORROWED_BYTES {

@@ -33,7 +33,7 @@ const BACKLOG_BYTES_FOR_OWN_CONN: u64 = 16 << 20;
 /// Whether the destination keeps acking the feed's messages. Only such a feed may take more than
 /// its own share of the shard's buffers.
 pub(crate) fn is_making_progress(parts: &MirrorFeedComponents, now: Millis) -> bool {
-    parts.destination.writer.is_empty()
+    parts.destination.writer().is_empty()
         || (parts.health.time_since_progress(now) < MAX_ACK_AGE_FOR_PROGRESS
             && !parts.destination.is_in_outage())
 }
@@ -43,20 +43,20 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
     if ctx.commit_lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
         return Continue(());
     }
-    match parts.destination.writer.next_upstream() {
+    match parts.destination.writer().next_upstream() {
         Some(next) => check_batch_at_position(&parts.checkpoint, next)?,
         None if sabotage::is(Sabotage::WindowOfTwo) => {}
         None => return Continue(()),
     }
     if has_large_distant_backlog(parts, ctx) {
-        parts.destination.leader.claim_conn_for_backlog(ctx)?;
+        parts.destination.leader_mut().claim_conn_for_backlog(ctx)?;
     }
     if awaits_fuller_first_send(parts, ctx.now.mono) {
         ctx.request_turn_at(Some(ctx.now.mono + LONG_PATH));
         return Continue(());
     }
     let path = parts.path_for(ctx, RequestPurpose::Send);
-    let unsent_bytes = parts.destination.writer.unsent_bytes();
+    let unsent_bytes = parts.destination.writer().unsent_bytes();
     if !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, unsent_bytes) {
         return Continue(());
     }
@@ -77,7 +77,7 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         is_far: true,
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
-    let writer = &mut parts.destination.writer;
+    let writer = parts.destination.writer_mut();
     // Now and then a send has only one message, to measure the network delay. That is not done
     // while feeds wait for memory, because it would delay the acks that free buffers. Nor is it
     // done while the link is fully used, because pacing then decides the size anyway.
@@ -88,7 +88,7 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         false => writer.next(now, limits).or_else(|_| writer.next_single_message(now, whole_frame)),
     };
     match next {
-        Ok(None) => ctx.request_turn_at(parts.destination.writer.next_at()),
+        Ok(None) => ctx.request_turn_at(parts.destination.writer().next_at()),
         Ok(Some(record)) => {
             parts.rtt.send_measures_delay = is_probe || is_first_distant_send(parts);
             let frame_len = overhead + record.len();
@@ -128,9 +128,9 @@ fn is_first_distant_send(parts: &MirrorFeedComponents) -> bool {
 /// destination could ack. Linux also derives a receiver's largest window from the memory that its
 /// first full packet takes, and a lone packet can halve that window for the connection's lifetime.
 fn awaits_fuller_first_send(parts: &MirrorFeedComponents, now: Millis) -> bool {
-    let reader = &parts.upstream.reader;
+    let reader = parts.upstream.reader();
     is_first_distant_send(parts)
-        && !is_bulk(parts.destination.writer.unsent_bytes())
+        && !is_bulk(parts.destination.writer().unsent_bytes())
         && reader.reported_end() > reader.cursor()
         && parts.health.time_since_progress(now) < LONG_PATH
 }
@@ -138,8 +138,8 @@ fn awaits_fuller_first_send(parts: &MirrorFeedComponents, now: Millis) -> bool {
 /// Whether the feed has a large backlog for a distant destination; see
 /// [`BACKLOG_BYTES_FOR_OWN_CONN`].
 fn has_large_distant_backlog(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-    let backlog = parts.upstream.reader.end().saturating_sub(parts.checkpoint.position());
-    backlog.saturating_mul(parts.upstream.reader.message_size()) >= BACKLOG_BYTES_FOR_OWN_CONN
+    let backlog = parts.upstream.reader().end().saturating_sub(parts.checkpoint.position());
+    backlog.saturating_mul(parts.upstream.reader().message_size()) >= BACKLOG_BYTES_FOR_OWN_CONN
         && !ctx.conns.slot(parts.destination.conn()).is_near
         && parts.rtt.send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
         && !parts.upstream.is_throttled()
@@ -172,10 +172,12 @@ fn handle_ack(
     base_offset: Option<u64>,
 ) -> Flow {
     let ack = match base_offset {
-        _ if !parts.config.is_balanced() => parts.destination.writer.confirmed(base_offset),
+        _ if !parts.config.is_balanced() => parts.destination.writer_mut().confirmed(base_offset),
         None => Ack::Unknown,
-        Some(_) if !parts.destination.writer.is_waiting() => return Continue(()),
-        Some(_) => parts.destination.writer.confirmed_anywhere().map_or(Ack::Unknown, Ack::Done),
+        Some(_) if !parts.destination.writer().is_waiting() => return Continue(()),
+        Some(_) => {
+            parts.destination.writer_mut().confirmed_anywhere().map_or(Ack::Unknown, Ack::Done)
+        }
     };
     match ack {
         Ack::Done(batch) => record_acked_batch(parts, ctx, &batch, base_offset.unwrap_or(0)),
@@ -228,7 +230,7 @@ fn record_acked_batch(
     parts.health.clear_failures();
     *ctx.source_last_acked_at = Some(ctx.now.mono);
     ctx.budget.acked(&mut parts.buffers.poll_reservation, batch.next_offset());
-    parts.buffers.release_unused_permit(ctx, parts.upstream.reader.is_waiting());
+    parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
     let was_in_outage = parts.destination.end_outage();
     if was_in_outage || was_refusing || parts.health.has_reason(reason::NOT_ACCEPTED) {
         parts.set_status(ctx, reason::RUNNING, "");
@@ -241,7 +243,7 @@ fn record_acked_batch(
 /// their ack reveals another producer too.
 pub(crate) fn check_destination_end(parts: &MirrorFeedComponents, end: u64) -> Flow {
     let is_conclusive =
-        parts.destination.writer.is_empty() && parts.checkpoint.missing_only_message().is_none();
+        parts.destination.writer().is_empty() && parts.checkpoint.missing_only_message().is_none();
     match parts.checkpoint.expected_destination_end() {
         Some(expected_end) if is_conclusive && end > expected_end => {
             Break(FeedTransition::DestinationAhead(format!(
@@ -274,8 +276,8 @@ fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32
     if error.is_not_accepted() || error.is_unknown_outcome() {
         return handle_not_accepted(parts, ctx);
     }
-    let (first, next, _) = parts.destination.writer.outstanding().unwrap_or_default();
-    parts.destination.writer.put_back();
+    let (first, next, _) = parts.destination.writer().outstanding().unwrap_or_default();
+    parts.destination.writer_mut().put_back();
     match code {
         _ if error.is_unauthenticated() => {
             parts.checkpoint.record_error(format!("the session is gone ({code})"));
@@ -309,7 +311,7 @@ fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32
             }
             // The batch is sent again in halves until the bad message is found.
             let half = u32::try_from((next - first) / 2).unwrap_or(u32::MAX);
-            parts.destination.writer.limit_messages_per_send(first..next, half);
+            parts.destination.writer_mut().limit_messages_per_send(first..next, half);
             parts.bad_records.handle_refusal(&mut parts.checkpoint, first..next, cause, detail)
         }
     }
@@ -322,7 +324,7 @@ fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> F
     let now = ctx.now.mono;
     parts.checkpoint.record_error("the destination did not accept a send (58)");
     parts.health.count_failure();
-    parts.destination.writer.not_accepted(now);
+    parts.destination.writer_mut().not_accepted(now);
     if ctx.conns.nodes(parts.destination.conn()).is_none_or(|nodes| nodes.to_try().len() < 2) {
         parts.set_status(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
         let blocks_others =
@@ -335,7 +337,7 @@ fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> F
     // A refusal is no fault as long as another node may be the primary.
     parts.set_status(ctx, reason::RESUMING, detail.clone());
     let transition = parts.destination.handle_not_accepted(ctx, is_balanced);
-    if !parts.destination.leader.is_in_first_lap() {
+    if !parts.destination.leader().is_in_first_lap() {
         parts.set_status(ctx, reason::NOT_ACCEPTED, detail);
     }
     match transition {

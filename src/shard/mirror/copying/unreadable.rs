@@ -64,7 +64,7 @@ impl UnreadableRecordCheck {
         RecordError { offset, why }: RecordError,
         may_skip: bool,
     ) {
-        let cursor = upstream.reader.cursor();
+        let cursor = upstream.reader().cursor();
         checkpoint.record_error(format!("upstream offset {offset}: {why}"));
         let earlier = self.record.take().filter(|record| record.cursor_when_found == cursor);
         let record = self.record.insert(UnreadableRecord {
@@ -86,7 +86,7 @@ impl UnreadableRecordCheck {
         if may_skip && earlier.is_some_and(|record| !record.was_polled_alone) {
             // The damage may be in the repeated previous message, which is already copied. Poll
             // again without it.
-            upstream.reader.seek(cursor, None);
+            upstream.forget_anchor();
             record.failed_reads = 1;
         }
         if record.failed_reads == 1 {

@@ -79,7 +79,7 @@ impl SourceWatch {
                 self.proofs.schedule_poll(now, watch, &feed.parts.config, &mut feed.parts.upstream)
             }
             // Only the control thread passes proofs on, and it watches only servers of version 0.9.
-            None => feed.parts.upstream.reader.replied_at() + self.pace().poll(),
+            None => feed.parts.upstream.reader().replied_at() + self.pace().poll(),
         }
     }
 
@@ -198,7 +198,7 @@ impl SourceWatch {
             change.hint_for(parts.config.partition)
         };
         let Some(hint) = hint else { return false };
-        let reader = &parts.upstream.reader;
+        let reader = parts.upstream.reader();
         let may_lag = cx.conns.may_topic_counts_lag(parts.upstream.conn());
         let is_read = |end| end == reader.awaited_offset() || (may_lag && end < reader.cursor());
         // A long poll brings the messages by itself, and fails if the topic is replaced.
@@ -209,7 +209,10 @@ impl SourceWatch {
             parts.upstream.require_topic_lookup();
         }
         parts.upstream.throttle.expects_message = true;
-        parts.upstream.reader.handle_hint(ChangeHint { unseen_since: self.watched_at, ..hint });
+        parts
+            .upstream
+            .reader_mut()
+            .handle_hint(ChangeHint { unseen_since: self.watched_at, ..hint });
         true
     }
 }
@@ -227,5 +230,5 @@ impl From<Failure> for WatchFailure {
 
 /// Whether the feed depends on a watcher, because it is copying and takes part in no long poll.
 fn needs_watcher(feed: &IdleFeedView<'_>) -> bool {
-    feed.is_copying && !feed.parts.upstream.reader.is_polling_suspended()
+    feed.is_copying && !feed.parts.upstream.reader().is_polling_suspended()
 }

@@ -115,17 +115,17 @@ impl StaleLagLookups {
             let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
             let known = checkpoint
                 .entry_with_position()
-                .map_or(upstream.history.topic_created_at(), |entry| entry.upstream_created_at);
+                .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
             if known == info.created_at
                 && has_stale_lag(&feed, cx.now)
                 && let Some(row) = info.partition(config.partition)
             {
                 let counters_lag = cx.conns.may_topic_counts_lag(feed.parts.upstream.conn());
-                let reader = &mut feed.parts.upstream.reader;
+                let reader = feed.parts.upstream.reader_mut();
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
                 let end = reader.reported_end();
-                let has_risen = feed.parts.upstream.history.handle_idle_end(end);
+                let has_risen = feed.parts.upstream.history_mut().handle_idle_end(end);
                 feed.parts.track_progress(cx.now, false);
                 if end > feed.parts.checkpoint.position() {
                     // The feed saves the end of its backlog in its turn.
@@ -147,7 +147,7 @@ impl StaleLagLookups {
         for id in feeds {
             let feed = cx.feeds.mirror_mut(*id).map(|feed| feed.as_idle_feed_view());
             let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { continue };
-            let history = &mut parts.upstream.history;
+            let history = parts.upstream.history_mut();
             history.handle_idle_lookup(&parts.checkpoint, cx.conns, info, cx.now);
             cx.ready_feeds.extend(history.may_have_ended().then_some(*id));
         }
@@ -159,7 +159,7 @@ impl StaleLagLookups {
         let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
         let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
-        parts.upstream.history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
+        parts.upstream.history_mut().handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
         cx.ready_feeds.push_back(id);
     }
 }
@@ -174,17 +174,17 @@ fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
 
 /// A feed that has no witness polls the first message of its backlog, which becomes one.
 fn probe_offset(parts: &MirrorFeedComponents) -> u64 {
-    let known = parts.upstream.history.known_log(&parts.checkpoint);
+    let known = parts.upstream.history().known_log(&parts.checkpoint);
     known.witness.probe_offset().unwrap_or(known.end)
 }
 
 /// Whether the feed's reported lag is out of date, because the feed has not polled lately although
 /// it is not caught up and idle.
 fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
-    let reader = &feed.parts.upstream.reader;
+    let reader = feed.parts.upstream.reader();
     let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
     !feed.is_caught_up_and_idle()
         && !is_renewing
-        && !feed.parts.upstream.history.topic().is_deleted()
+        && !feed.parts.upstream.history().topic().is_deleted()
         && now.since(reader.replied_at()) >= LAG_STALE_AFTER
 }

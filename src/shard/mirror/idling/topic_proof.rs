@@ -83,7 +83,7 @@ impl TopicProofs {
     ) -> Millis {
         let topic = &config.topic.upstream;
         let feed = config.id;
-        let reader = &mut upstream.reader;
+        let reader = upstream.reader_mut();
         let replied_at = reader.replied_at();
         let usual = reader.replied_at() + pace.poll();
         let Some(confirmed_at) = reader.end_confirmed_at() else { return usual };

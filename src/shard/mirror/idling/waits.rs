@@ -149,7 +149,7 @@ impl IdleLongPolls {
         let group = self.groups.entry(key.clone()).or_default();
         group.pace = pace;
         let is_new = group.feeds.insert((feed.parts.config.partition, feed.parts.config.id));
-        if is_new || !feed.parts.upstream.reader.is_in_long_poll() {
+        if is_new || !feed.parts.upstream.reader().is_in_long_poll() {
             let at = group.next_start_at;
             self.schedule(key, at);
         }
@@ -242,7 +242,7 @@ impl IdleLongPolls {
         // A long poll that is replaced again and again has no reply, and so confirms no end.
         let max_age = group.pace.poll();
         group.wake_feeds_unless(cx, &key, |_, feed| {
-            let confirmed_at = feed.parts.upstream.reader.end_confirmed_at();
+            let confirmed_at = feed.parts.upstream.reader().end_confirmed_at();
             let is_outdated = confirmed_at.is_some_and(|at| now.since(at) > max_age);
             is_usable && !is_outdated && feed.can_await_messages(now)
         });
@@ -285,12 +285,12 @@ impl IdleLongPolls {
         let mut feeds_with_news = Vec::new();
         group.wake_feeds_unless(cx, &key, |partition, feed| {
             let upstream = &mut feed.parts.upstream;
-            if !goes_on || !upstream.reader.end_long_poll(now) {
+            if !goes_on || !upstream.reader_mut().end_long_poll(now) {
                 // A feed that has joined after the start waits for the next long poll.
                 return goes_on;
             }
             let Some(finding) = findings.get(&partition) else {
-                let confirmed_at = upstream.reader.end_confirmed_at();
+                let confirmed_at = upstream.reader().end_confirmed_at();
                 return confirmed_at.is_some_and(|at| now.since(at) <= confirm_within);
             };
             if let Finding::OtherPrimary(primary) = finding {
@@ -301,7 +301,7 @@ impl IdleLongPolls {
             }
             let stays = upstream.handle_finding(finding, asked_at);
             if let Some(until) = silent_until.filter(|_| stays) {
-                upstream.reader.handle_silence(until);
+                upstream.reader_mut().handle_silence(until);
             }
             stays
         });
@@ -354,12 +354,12 @@ impl Group {
             let Some(mut feed) = cx.feed(id) else { return false };
             let upstream = &feed.parts.upstream;
             let has_moved = (upstream.conn(), upstream.primary()) != (key.conn, key.primary);
-            if has_moved || !upstream.reader.is_polling_suspended() {
+            if has_moved || !upstream.reader().is_polling_suspended() {
                 return false;
             }
             let stays = waits(partition, &mut feed);
             if !stays {
-                feed.parts.upstream.reader.leave_long_polls();
+                feed.parts.upstream.reader_mut().leave_long_polls();
                 cx.ready_feeds.push_back(id);
             }
             stays
@@ -376,7 +376,7 @@ impl Group {
         let sizes = self.feeds.iter().filter_map(|(_, id)| {
             let feed = cx.feed(*id)?;
             is_throttled |= feed.parts.upstream.is_throttled();
-            Some(feed.parts.upstream.reader.message_size())
+            Some(feed.parts.upstream.reader().message_size())
         });
         let message_bytes = sizes.max()?;
         let expected = message_bytes.max(self.latest_reply_bytes.min(FEED_SHARE));
@@ -399,7 +399,7 @@ impl Group {
         let mut targets = Vec::new();
         for &(partition, id) in &self.feeds {
             let Some(feed) = cx.feed(id) else { continue };
-            let reader = &mut feed.parts.upstream.reader;
+            let reader = feed.parts.upstream.reader_mut();
             reader.begin_long_poll(now);
             targets.push((partition, reader.awaited_offset(), reader.replied_at()));
         }

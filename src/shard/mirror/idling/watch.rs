@@ -70,12 +70,12 @@ pub(crate) struct IdleFeedView<'a> {
 impl IdleFeedView<'_> {
     /// Whether the feed is caught up, has nothing in flight and expects no message soon.
     pub(super) fn is_caught_up_and_idle(&self) -> bool {
-        self.has_nothing_to_read() && self.parts.destination.writer.is_empty()
+        self.has_nothing_to_read() && self.parts.destination.writer().is_empty()
     }
 
     /// Whether the feed may take part in a long poll. It may still be sending earlier messages.
     pub(super) fn can_await_messages(&self, now: Millis) -> bool {
-        let reader = &self.parts.upstream.reader;
+        let reader = self.parts.upstream.reader();
         self.has_nothing_to_read()
             && reader.reported_end() <= reader.cursor()
             && reader.can_begin_long_poll(now)
@@ -87,14 +87,14 @@ impl IdleFeedView<'_> {
     pub fn can_change_conn(&self) -> bool {
         let MirrorFeedComponents { upstream, checkpoint, .. } = &*self.parts;
         let can_check_log =
-            upstream.reader.last_read().is_some() || checkpoint.state_entry().last.is_none();
-        let is_waiting = upstream.reader.is_waiting() || self.has_query;
+            upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_none();
+        let is_waiting = upstream.reader().is_waiting() || self.has_query;
         upstream.is_topic_verified() && !is_waiting && can_check_log
     }
 
     fn has_nothing_to_read(&self) -> bool {
         let MirrorFeedComponents { upstream, buffers, .. } = &*self.parts;
-        let reader = &upstream.reader;
+        let reader = upstream.reader();
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying
@@ -213,7 +213,7 @@ impl IdleTopicMonitors {
         let can_wait = slot.capabilities.can_wait;
         let is_idle = feed.is_caught_up_and_idle();
         let may_join = can_wait && feed.can_await_messages(now);
-        let is_suspended = feed.parts.upstream.reader.is_polling_suspended();
+        let is_suspended = feed.parts.upstream.reader().is_polling_suspended();
         let only_sends = !can_wait && !is_idle && feed.has_nothing_to_read();
         if is_queued || !(is_idle || only_sends || may_join || is_suspended) {
             return None;
@@ -222,11 +222,11 @@ impl IdleTopicMonitors {
         let is_admitted = can_wait && self.long_polls.admits(now, &mut feed);
         if may_join && is_admitted {
             self.long_polls.add_feed(&feed, source.pace());
-            feed.parts.upstream.reader.suspend_polling();
+            feed.parts.upstream.reader_mut().suspend_polling();
             // A feed that is still sending keeps its own timer.
             return is_idle.then_some(Millis::NEVER);
         }
-        let reader = &mut feed.parts.upstream.reader;
+        let reader = feed.parts.upstream.reader_mut();
         if is_suspended {
             reader.leave_long_polls();
             return Some(now);
@@ -244,7 +244,7 @@ impl IdleTopicMonitors {
             return Some(now + IDLE_REQUEST_RETRY_DELAY);
         }
         let poll_at = source.schedule_idle_poll(now, &mut feed, can_wait);
-        let poll_at = feed.parts.upstream.reader.sleep_while_idle(poll_at);
+        let poll_at = feed.parts.upstream.reader_mut().sleep_while_idle(poll_at);
         source.watch(now, &feed.parts.config.topic.upstream);
         let topic_count = source.topic_count();
         let move_at = match can_wait {
@@ -323,10 +323,10 @@ impl IdleTopicMonitors {
 fn refresh_end_offsets(cx: &mut IdleMonitorCtx<'_>, source: &SourceKey, max_age: Duration) {
     let max_age = max_age.max(MIN_END_REFRESH_INTERVAL);
     for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
-        let confirmed_at = feed.parts.upstream.reader.end_confirmed_at();
+        let confirmed_at = feed.parts.upstream.reader().end_confirmed_at();
         let is_old = confirmed_at.is_none_or(|at| cx.now.since(at) >= max_age);
         if is_old && feed.parts.config.plan.key == *source && feed.is_caught_up_and_idle() {
-            feed.parts.upstream.reader.nudge();
+            feed.parts.upstream.reader_mut().nudge();
             cx.ready_feeds.push_back(feed.parts.config.id);
         }
     }

@@ -52,7 +52,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
         return Continue(LeaderSearch::AwaitingRoster);
     };
     // The current node has shown the right topic by now, so its roster can be trusted.
-    parts.destination.leader.quarantine.keep_named(nodes);
+    parts.destination.leader_mut().quarantine.keep_named(nodes);
     if !nodes.are_several() {
         return Continue(LeaderSearch::Here(None));
     }
@@ -62,7 +62,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
         return Break(FeedTransition::ResumeAgain);
     }
     if !ctx.conns.names_primaries(parts.destination.conn()) {
-        return query_other_nodes_for_end(&mut parts.destination.leader);
+        return query_other_nodes_for_end(parts.destination.leader_mut());
     }
     let name = parts.config.topic.downstream.clone();
     let partition = parts.config.partition;
@@ -195,7 +195,7 @@ impl QuorumRead {
         ctx: &mut Ctx<'_>,
     ) -> Flow<LeaderSearch> {
         if !std::mem::replace(&mut self.has_voters, true) {
-            self.choose_voters(&parts.config, &mut parts.destination.leader, ctx)?;
+            self.choose_voters(&parts.config, parts.destination.leader_mut(), ctx)?;
         }
         let limit = parts.buffers.max_query_reply_bytes() / MAX_PARALLEL_NODE_QUERIES as u64;
         let has_majority = self.has_majority_of_ends(ctx, parts.destination.conn());
@@ -227,7 +227,7 @@ impl QuorumRead {
         if self.node_queries.iter().any(|vote| vote.answer.is_none()) {
             return Continue(LeaderSearch::AwaitingVotes(self));
         }
-        match self.decide_by_majority(&parts.destination.leader, ctx)? {
+        match self.decide_by_majority(parts.destination.leader(), ctx)? {
             LeaderSearch::AwaitingVotes(read) => read.advance(parts, ctx),
             search => Continue(search),
         }

@@ -94,11 +94,11 @@ impl OverlapCheck {
     pub fn check_queue(&mut self, parts: &MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
         let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
         let position = checkpoint.position();
-        let is_watched = upstream.history.follows_changes()
+        let is_watched = upstream.history().follows_changes()
             && position <= MAX_MESSAGES_BEFORE_REFILL
             && checkpoint.state_entry().epoch > 0
-            && !destination.writer.is_waiting();
-        let Some(next) = is_watched.then(|| destination.writer.first_queued_message()).flatten()
+            && !destination.writer().is_waiting();
+        let Some(next) = is_watched.then(|| destination.writer().first_queued_message()).flatten()
         else {
             return Continue(());
         };

@@ -37,7 +37,7 @@ pub(crate) fn assess_lost_send(
     if !was_appended {
         bad_record::undo_skips_if_unanswered(parts, ctx)?;
     }
-    let suspicion = match parts.destination.writer.looked(position, lost, at) {
+    let suspicion = match parts.destination.writer_mut().looked(position, lost, at) {
         Suspicion::Message(offset) if parts.bad_records.should_disregard_blame(offset) => {
             Suspicion::Outage(offset)
         }

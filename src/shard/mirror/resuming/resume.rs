@@ -135,7 +135,7 @@ impl Resume {
     /// The bytes to borrow for the replies of the next attempt.
     pub fn query_bytes(&self, parts: &MirrorFeedComponents) -> u64 {
         let may_search =
-            parts.upstream.history.is_following_change() || self.overlap.is_recheck_due();
+            parts.upstream.history().is_following_change() || self.overlap.is_recheck_due();
         if may_search { u64::MAX } else { self.query_size.bytes_to_borrow(&parts.checkpoint) }
     }
 
@@ -211,7 +211,7 @@ impl Resume {
         let mut lookup = lookup.clone();
         if purpose == RequestPurpose::UpstreamTopic {
             let info = lookup.info.as_deref();
-            parts.upstream.history.check_lookup(&mut parts.checkpoint, ctx, info)?;
+            parts.upstream.history_mut().check_lookup(&mut parts.checkpoint, ctx, info)?;
             let step = std::mem::replace(&mut self.step, ResumeStep::IdentifyingDestination);
             let ResumeStep::Identifying(Some(early)) = step else { return Continue(()) };
             lookup = early;
@@ -224,7 +224,7 @@ impl Resume {
         if info.is_none() && parts.destination.may_lag(ctx) {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
-        let leader = &mut parts.destination.leader;
+        let leader = parts.destination.leader_mut();
         leader.check_node_shows_same_topic(ctx, &mut parts.checkpoint, name, info)?;
         let action = self.check_destination_topic(&mut parts.copy(), ctx, &lookup)?;
         self.carry_out(parts, ctx, action)
@@ -261,7 +261,7 @@ impl Resume {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
         let may_lack_send = parts.checkpoint.may_have_unacked_copies();
-        let leader = &mut parts.destination.leader;
+        let leader = parts.destination.leader_mut();
         let action = match (purpose, &reply, &mut self.step) {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
                 read.handle_reply(leader, &mut parts.checkpoint, ctx, conn, &reply);
@@ -289,7 +289,7 @@ impl Resume {
                 if let Some(Shown { place, end: higher }) = highest.filter(|it| it.end > end) {
                     let why =
                         format!("has the partition up to offset {higher}, this one up to {end}");
-                    let leader = &mut parts.destination.leader;
+                    let leader = parts.destination.leader_mut();
                     return Break(leader.follow_redirect(ctx, place.address, &why));
                 }
                 self.continue_tail_search(&mut parts.copy(), ctx, search)?
@@ -634,7 +634,7 @@ impl Resume {
         let saved_end = copy.checkpoint.expected_destination_end();
         let expected_end = saved_end.filter(|_| !copy.is_new_copy()).unwrap_or(0);
         if end > expected_end {
-            copy.destination.leader.require_no_surplus(ctx)?;
+            copy.destination.leader().require_no_surplus(ctx)?;
         }
         let is_foreign = end > expected_end && tail.hole.is_none() && !copy.history.needs_refill();
         if let Some(detail) = self.destination_ahead_detail.take_if(|_| is_foreign) {
@@ -753,7 +753,7 @@ impl Resume {
             acked,
             may_be_starting: !is_loss_known && self.may_have_crashed(copy.destination, ctx),
             has_lost_send: copy.destination.has_lost_send(),
-            is_electing: copy.destination.leader.is_electing(ctx),
+            is_electing: copy.destination.leader().is_electing(ctx),
             reset_grace: copy.config.plan.reset_grace,
             settle: copy.destination.settle_time(ctx),
         };
