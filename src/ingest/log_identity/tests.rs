@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::judge::Doubt;
 use super::*;
 use crate::batch::TopicName;
 use crate::iggy_wire::PartitionInfo;

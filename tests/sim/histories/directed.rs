@@ -1,4 +1,4 @@
-//! One short story for each known hazard. The lists at the end make them tests of both engines.
+//! One short story for each known hazard. The list at the end makes them tests of both engines.
 //!
 //! The oracle checks every story while time passes, and again in [`Trial::finish`].
 
@@ -9,6 +9,11 @@ use crate::sim::scenario::Policy;
 
 /// The default of `reset_grace`, in milliseconds.
 const LONG_GRACE: u64 = 60_000;
+
+pub struct Story {
+    pub name: &'static str,
+    pub run: fn(Engine),
+}
 
 /// The setup with a single server, and with three nodes.
 fn both_layouts(setup: Setup) -> [Setup; 2] {
@@ -125,6 +130,23 @@ fn a_node_without_the_first_messages_leads(engine: Engine) {
         trial.restart_leader(7000);
         trial.finish();
     }
+}
+
+fn a_server_shows_an_empty_log_while_it_starts(engine: Engine) {
+    let mut trial = Trial::with_copy(Setup { reset_grace: LONG_GRACE, ..Setup::new(engine) }, 20);
+    let whole_log = trial.log().clone();
+    trial.log().clear();
+    trial.run_for(LONG_GRACE / 2);
+    *trial.log() = whole_log;
+    assert_catches_up(&mut trial);
+}
+
+fn only_a_node_that_lags_answers(engine: Engine) {
+    let mut trial = Trial::with_copy(Setup { is_cluster: true, ..Setup::new(engine) }, 20);
+    trial.cut_off(0);
+    assert_catches_up(&mut trial);
+    trial.hide_majority(4 * GRACE);
+    assert_catches_up(&mut trial);
 }
 
 fn only_a_node_that_has_missed_a_purge_answers(engine: Engine) {
@@ -248,6 +270,12 @@ fn a_backlog_that_status_has_shown_is_purged(engine: Engine) {
         let lost = backlog.iter().filter(|serial| !trial.oracle.is_copied(**serial)).count() as u64;
         let (certain, suspected) = trial.reported_losses();
         assert!(lost > 1, "the mirror was too fast for this test");
+        if engine == Engine::Routed && policy == Policy::Stop {
+            // A routed mirror that stops states the count in its problem.
+            let stop = trial.report().expect("a source").condition.detail;
+            assert!(stop.contains(&format!("; {lost} messages")), "{lost} are lost: {stop}");
+            continue;
+        }
         assert!(certain + suspected >= lost, "{certain} and {suspected} of {lost} are reported");
     }
 }
@@ -286,10 +314,9 @@ fn the_state_is_restored_from_before_a_purge(engine: Engine) {
 
 /// Makes a test of each story for one engine.
 macro_rules! tests {
-    ($engine:ident: $($(#[$attribute:meta])* $story:ident,)*) => {
+    ($engine:ident: $($story:ident)*) => {
         $(
             #[test]
-            $(#[$attribute])*
             fn $story() {
                 super::$story(super::Engine::$engine);
             }
@@ -297,72 +324,40 @@ macro_rules! tests {
     };
 }
 
-mod plain {
-    tests! {
-        Plain:
-        #[ignore = "fails until the judge decides"]
-        an_emptied_log_is_purged_while_the_daemon_runs,
-        #[ignore = "fails until the judge decides"]
-        an_emptied_log_is_purged_while_the_daemon_is_down,
-        a_log_is_purged_after_a_gap_up_to_its_end,
-        a_log_is_purged_just_after_a_start_at_its_end,
-        #[ignore = "fails until the judge decides"]
-        a_log_is_purged_just_after_a_start_without_a_destination,
-        a_new_log_is_trimmed_beyond_the_position,
-        #[ignore = "fails until the judge decides"]
-        a_node_without_the_first_messages_leads,
-        only_a_node_that_has_missed_a_purge_answers,
-        #[ignore = "fails until the judge decides"]
-        only_a_node_with_the_old_log_answers_before_the_new_one_has_a_message,
-        #[ignore = "fails until the judge decides"]
-        a_log_lives_between_two_purges_while_the_destination_is_away,
-        #[ignore = "fails until the judge decides"]
-        a_log_lives_between_two_purges_within_the_grace,
-        #[ignore = "fails until the judge decides"]
-        a_short_new_log_is_copied_well_before_the_grace_ends,
-        #[ignore = "fails until the judge decides"]
-        a_short_new_log_never_has_a_lag_of_0,
-        a_poll_sees_a_recreation_before_a_lookup,
-        a_backlog_that_status_has_shown_is_purged,
-        #[ignore = "fails until the judge decides"]
-        the_address_leads_to_another_cluster_for_a_while,
-        the_middle_of_a_chain_is_purged_and_refilled,
-        the_state_is_restored_from_before_a_purge,
-    }
+/// Lists the stories, and makes each a test of both engines.
+macro_rules! stories {
+    ($($story:ident,)*) => {
+        pub const STORIES: &[Story] = &[$(Story { name: stringify!($story), run: $story }),*];
+
+        mod plain {
+            tests!(Plain: $($story)*);
+        }
+
+        mod routed {
+            tests!(Routed: $($story)*);
+        }
+    };
 }
 
-mod routed {
-    tests! {
-        Routed:
-        an_emptied_log_is_purged_while_the_daemon_runs,
-        #[ignore = "fails until the judge decides"]
-        an_emptied_log_is_purged_while_the_daemon_is_down,
-        a_log_is_purged_after_a_gap_up_to_its_end,
-        a_log_is_purged_just_after_a_start_at_its_end,
-        a_log_is_purged_just_after_a_start_without_a_destination,
-        a_new_log_is_trimmed_beyond_the_position,
-        #[ignore = "fails until the judge decides"]
-        a_node_without_the_first_messages_leads,
-        #[ignore = "fails until the judge decides"]
-        only_a_node_that_has_missed_a_purge_answers,
-        #[ignore = "fails until the judge decides"]
-        only_a_node_with_the_old_log_answers_before_the_new_one_has_a_message,
-        #[ignore = "fails until the judge decides"]
-        a_log_lives_between_two_purges_while_the_destination_is_away,
-        #[ignore = "fails until the judge decides"]
-        a_log_lives_between_two_purges_within_the_grace,
-        #[ignore = "fails until the judge decides"]
-        a_short_new_log_is_copied_well_before_the_grace_ends,
-        #[ignore = "fails until the judge decides"]
-        a_short_new_log_never_has_a_lag_of_0,
-        #[ignore = "fails until the judge decides"]
-        a_poll_sees_a_recreation_before_a_lookup,
-        #[ignore = "fails until the judge decides"]
-        a_backlog_that_status_has_shown_is_purged,
-        the_address_leads_to_another_cluster_for_a_while,
-        #[ignore = "fails until the judge decides"]
-        the_middle_of_a_chain_is_purged_and_refilled,
-        #[ignore = "fails until the judge decides"]
-        the_state_is_restored_from_before_a_purge,
-    }
+stories! {
+    an_emptied_log_is_purged_while_the_daemon_runs,
+    an_emptied_log_is_purged_while_the_daemon_is_down,
+    a_log_is_purged_after_a_gap_up_to_its_end,
+    a_log_is_purged_just_after_a_start_at_its_end,
+    a_log_is_purged_just_after_a_start_without_a_destination,
+    a_new_log_is_trimmed_beyond_the_position,
+    a_node_without_the_first_messages_leads,
+    a_server_shows_an_empty_log_while_it_starts,
+    only_a_node_that_lags_answers,
+    only_a_node_that_has_missed_a_purge_answers,
+    only_a_node_with_the_old_log_answers_before_the_new_one_has_a_message,
+    a_log_lives_between_two_purges_while_the_destination_is_away,
+    a_log_lives_between_two_purges_within_the_grace,
+    a_short_new_log_is_copied_well_before_the_grace_ends,
+    a_short_new_log_never_has_a_lag_of_0,
+    a_poll_sees_a_recreation_before_a_lookup,
+    a_backlog_that_status_has_shown_is_purged,
+    the_address_leads_to_another_cluster_for_a_while,
+    the_middle_of_a_chain_is_purged_and_refilled,
+    the_state_is_restored_from_before_a_purge,
 }

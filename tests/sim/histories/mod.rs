@@ -3,7 +3,8 @@
 //!
 //! A [`trial`] is that world. [`upstream`] changes its log, [`nodes`] lets single nodes show
 //! another one, and [`engine`] hides what differs between the engines. [`directed`] has a test for
-//! each known hazard, and [`random`] combines them by chance.
+//! each known hazard, and [`random`] combines them by chance. [`planted_bugs`] shows that they test
+//! every rule of the judge.
 //!
 //! ```text
 //! cargo test --lib sim::histories::                                all of them
@@ -15,6 +16,7 @@ mod directed;
 pub mod engine;
 mod nodes;
 mod oracle;
+mod planted_bugs;
 pub mod random;
 mod trial;
 mod upstream;

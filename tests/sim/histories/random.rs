@@ -219,13 +219,11 @@ impl Play {
 }
 
 #[test]
-#[ignore = "fails until the judge decides"]
 fn a_plain_mirror_copies_or_reports_every_message() {
     seeds::run_trials(300, |seed| run_seed(Engine::Plain, seed));
 }
 
 #[test]
-#[ignore = "fails until the judge decides"]
 fn a_routed_mirror_copies_or_reports_every_message() {
     seeds::run_trials(300, |seed| run_seed(Engine::Routed, seed));
 }

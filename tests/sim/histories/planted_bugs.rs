@@ -1,0 +1,64 @@
+//! Breaks each rule of the judge in turn, and requires that a story or a seed fails in each engine.
+
+use crate::sabotage::{self, IN_UNIT_TEST, Sabotage, UnitSabotage};
+
+use crate::sim::histories::directed::STORIES;
+use crate::sim::histories::engine::Engine;
+use crate::sim::histories::random::run_seed;
+use crate::sim::seeds;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    Unit(UnitSabotage),
+    Daemon(Sabotage),
+}
+
+const BUGS_OF_BOTH_ENGINES: [Bug; 8] = [
+    Bug::Daemon(Sabotage::ForkNotNoticed),
+    Bug::Daemon(Sabotage::EmptyAnswerIsReset),
+    Bug::Unit(UnitSabotage::StartFallIgnored),
+    Bug::Unit(UnitSabotage::AppendTimeIgnored),
+    Bug::Unit(UnitSabotage::ContradictionUnconfirmed),
+    Bug::Unit(UnitSabotage::MinorityShowsStart),
+    Bug::Unit(UnitSabotage::MinorityShowsFork),
+    Bug::Unit(UnitSabotage::MinorityConfirmsPurge),
+];
+
+/// Returns the first story or seed that fails, and why.
+fn find_failure(engine: Engine) -> Option<(String, String)> {
+    let in_story = STORIES.iter().find_map(|story| {
+        Some((story.name.to_owned(), seeds::quietly(|| (story.run)(engine)).err()?))
+    });
+    let in_seed =
+        |seed| Some((format!("seed {seed}"), seeds::quietly(|| run_seed(engine, seed)).err()?));
+    in_story.or_else(|| (0..100).find_map(in_seed))
+}
+
+fn assert_all_are_caught(engine: Engine, bugs: &[Bug]) {
+    let escaped = seeds::on_all_cores(bugs.len(), |number| {
+        let bug = bugs[number];
+        match bug {
+            Bug::Unit(bug) => IN_UNIT_TEST.set(Some(bug)),
+            Bug::Daemon(bug) => sabotage::choose(Some(bug)),
+        }
+        let failure = find_failure(engine);
+        IN_UNIT_TEST.set(None);
+        sabotage::choose(None);
+        let Some((place, why)) = failure else { return Some(bug) };
+        seeds::show(&format!("{engine:?}, {bug:?}, {place}: {}", seeds::first_words(&why, 100)));
+        None
+    });
+    assert_eq!(Vec::from_iter(escaped.into_iter().flatten()), []);
+}
+
+#[test]
+fn each_is_caught_in_a_plain_mirror() {
+    // Only a plain mirror has the policy `"follow"`.
+    let own = [Bug::Unit(UnitSabotage::OlderTopicFollowed)];
+    assert_all_are_caught(Engine::Plain, &[&BUGS_OF_BOTH_ENGINES[..], &own].concat());
+}
+
+#[test]
+fn each_is_caught_in_a_routed_mirror() {
+    assert_all_are_caught(Engine::Routed, &BUGS_OF_BOTH_ENGINES);
+}
