@@ -228,6 +228,11 @@ impl Writer {
         self.queue.first()
     }
 
+    /// The first offset and the origin timestamp of each queued record.
+    pub(crate) fn queued_record_times(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.queue.record_times()
+    }
+
     /// Until these upstream offsets are acked, no send has more than `most` messages. This replaces
     /// any earlier limit.
     pub(crate) fn limit_messages_per_send(&mut self, offsets: Range<u64>, most: u32) {

@@ -464,6 +464,16 @@ impl Runs {
         self.runs.front()?.first()
     }
 
+    /// The first offset and the origin timestamp of each queued record.
+    pub(crate) fn record_times(&self) -> impl Iterator<Item = (u64, u64)> {
+        let records = self.runs.iter().flat_map(|run| {
+            let following = |record: &UnsentRecord| record.following_record(&run.record_index);
+            std::iter::successors(Some(run.first_record), following)
+                .take_while(|record| record.first_offset < run.next_offset)
+        });
+        records.map(|record| (record.first_offset, record.origin_timestamp))
+    }
+
     /// Takes the next batch within `limits`: several records, one, or the first messages of one.
     /// `Err` holds the offset of a message that is too large by itself.
     pub fn take(&mut self, limits: &Limits) -> Result<Option<Batch>, u64> {

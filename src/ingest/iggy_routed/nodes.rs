@@ -13,11 +13,18 @@ pub(super) struct UpstreamNodes {
     /// What a majority of the nodes has shown. It outlasts the session.
     evidence: Evidence,
     in_use: Option<Arc<str>>,
+    /// Whether this source has seen a log end, which some node may still have.
+    has_seen_ending: bool,
 }
 
 impl Default for UpstreamNodes {
     fn default() -> UpstreamNodes {
-        UpstreamNodes { may_lag: None, evidence: Evidence::Pending, in_use: None }
+        UpstreamNodes {
+            may_lag: None,
+            evidence: Evidence::Pending,
+            in_use: None,
+            has_seen_ending: false,
+        }
     }
 }
 
@@ -43,6 +50,18 @@ impl UpstreamNodes {
     pub fn handle_evidence(&mut self, evidence: Evidence, in_use: Option<&Arc<str>>) -> bool {
         self.evidence = evidence;
         std::mem::replace(&mut self.in_use, in_use.cloned()) != self.in_use
+    }
+
+    pub fn handle_ending(&mut self) {
+        self.has_seen_ending = true;
+    }
+
+    /// Whether the first messages of a partition must wait, because the node may return a log that
+    /// has ended. While the majority is lost, they wait only if a log is known to have ended.
+    pub fn doubts_first_messages(&self, plan: &RoutedMirrorPlan, topic: usize) -> bool {
+        let is_majority_lost = self.evidence().majority().is_some_and(|it| !it.is_current);
+        (self.has_seen_ending || !is_majority_lost)
+            && self.observer(plan, topic).may_show_ended_log()
     }
 
     pub fn evidence(&self) -> &Evidence {

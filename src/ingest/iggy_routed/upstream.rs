@@ -324,7 +324,7 @@ impl UpstreamSession {
                 return Some((reason::UPSTREAM_REMOVING, detail).into());
             }
             let name = self.name(index);
-            let detail = format!("{name} partition {id} does not return the position's offset");
+            let detail = format!("{name} partition {id} has no conclusive reply for the position");
             if now.since(since) < self.plan.reset_grace {
                 return Some((reason::WAITING_UPSTREAM, detail).into());
             }
@@ -620,7 +620,7 @@ impl UpstreamSession {
             return Ok(AnswerEffect::None);
         }
         let has_first_messages = cursor.next == 0 && polled.count > 0;
-        if has_first_messages && self.nodes.observer(&self.plan, topic).may_show_ended_log() {
+        if has_first_messages && self.nodes.doubts_first_messages(&self.plan, topic) {
             self.wait(cx.now.mono, topic, id);
             return Ok(AnswerEffect::None);
         }
@@ -773,6 +773,7 @@ impl UpstreamSession {
         let id = known.partition;
         let detail = self.about(topic, id, &ending.describe(known, &shown));
         let unread = std::mem::take(self.partition(topic, id)).backlog(cursor);
+        self.nodes.handle_ending();
         if cursor.next == 0 {
             // No policy applies, because the next log is read from the same offset.
             let text = format!("{detail}; {unread} messages were purged before they were read");

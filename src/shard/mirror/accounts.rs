@@ -85,8 +85,14 @@ impl LogAccounts {
 
     /// Takes the partition from a resume's lookup of the copied topic.
     pub fn handle_row(&mut self, row: &PartitionInfo, by: &Observer<'_>) {
-        if !by.may_counts_lag && !self.known_end.has_log_ended() {
-            self.known_end.check_for_shrinking(row.end());
+        if by.may_counts_lag || self.known_end.has_log_ended() {
+            return;
+        }
+        self.known_end.check_for_shrinking(row.end());
+        // No poll will confirm an expired backlog, and a purge may come before its gap is recorded.
+        if row.messages_count == 0 && row.end() > self.known_end.highest() {
+            self.known_end.confirm_by_lookup(row.end());
+            self.known_end.confirm_by_first_message();
         }
     }
 

@@ -129,7 +129,9 @@ fn assert_copied_behind_the_old_history(policy: &str) {
             daemon.feed(&rig.topic, 0).filter(|feed| feed["position"] == case.messages)
         });
         assert_eq!((number(&feed["resets"]), &feed["delta"]), (1, &100.into()), "{feed:#}");
-        write(&*pair.up, &rig.topic, &rig.workload, 0, case.messages..case.messages + 10);
+        // The rig's own messages of these numbers are in the copy already.
+        let other = Workload::new(fastrand::u64(..));
+        write(&*pair.up, &rig.topic, &other, 0, case.messages..case.messages + 10);
         rig.ends_at(&mut daemon, 0, 110 + case.messages);
         daemon.stop();
         let copy = rig.pair.down.seen(&rig.topic, 0, 100);

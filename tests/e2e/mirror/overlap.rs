@@ -66,6 +66,25 @@ fn a_refilled_upstream_stops_the_copy_and_a_rebuild_continues_it() {
 }
 
 #[test]
+fn a_refill_that_is_read_together_with_new_messages_stops_the_copy() {
+    let Some(brokers) = loopbacks("a refill in a backlog") else { return };
+    let rig = following(&brokers.pair);
+    write_old(&rig, 100..200);
+    let mut daemon = rig.start();
+    rig.ends_at(&mut daemon, 0, 100);
+    purge(&rig, &daemon);
+    write_old(&rig, 200..203);
+    rig.ends_at(&mut daemon, 0, 103);
+    daemon.stop();
+
+    write_old(&rig, 203..206);
+    write_old(&rig, 100..150);
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "history_changed");
+    assert!(rig.down_end(0) <= 106, "the refill is repeated");
+}
+
+#[test]
 fn a_balanced_copy_follows_a_purge_and_stops_at_a_refill() {
     let Some(brokers) = loopbacks("a balanced refill") else { return };
     let rig = following(&brokers.pair).with(|config| config.source("partitions", "balanced"));

@@ -280,6 +280,20 @@ fn a_backlog_that_status_has_shown_is_purged(engine: Engine) {
     }
 }
 
+fn an_expired_backlog_is_purged_within_the_grace(engine: Engine) {
+    let mut trial = Trial::with_copy(Setup { reset_grace: LONG_GRACE, ..Setup::new(engine) }, 20);
+    trial.kill();
+    trial.write(100);
+    trial.trim_all();
+    trial.start();
+    trial.run_for(GRACE);
+    purge_and_outgrow(&mut trial);
+    let (certain, suspected) = trial.reported_losses();
+    // A routed mirror counts an expiry only once a later message shows where it has ended.
+    let expected = if engine == Engine::Plain { 100 } else { 1 };
+    assert!(certain + suspected >= expected, "{:?}", trial.sim.world.losses);
+}
+
 fn the_address_leads_to_another_cluster_for_a_while(engine: Engine) {
     for count in [50, 3, 0] {
         for setup in both_layouts(cautious(engine)) {
@@ -357,6 +371,7 @@ stories! {
     a_short_new_log_never_has_a_lag_of_0,
     a_poll_sees_a_recreation_before_a_lookup,
     a_backlog_that_status_has_shown_is_purged,
+    an_expired_backlog_is_purged_within_the_grace,
     the_address_leads_to_another_cluster_for_a_while,
     the_middle_of_a_chain_is_purged_and_refilled,
     the_state_is_restored_from_before_a_purge,

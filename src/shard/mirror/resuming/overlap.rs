@@ -59,7 +59,8 @@ enum Recheck {
     IfOutOfOrder,
     /// It is due at the first message, because the log was empty.
     AtFirstMessage,
-    Due,
+    /// The log is to be searched from this offset on.
+    Due(u64),
     Passed,
 }
 
@@ -102,32 +103,38 @@ impl OverlapCheck {
         else {
             return Continue(());
         };
-        let is_due = match self.recheck {
-            Recheck::IfOutOfOrder => {
-                let previous = checkpoint.previous_fingerprint();
-                let limit = next.origin_timestamp.saturating_add(ORDER_TOLERANCE_MICROS);
-                previous.is_some_and(|it| it.origin_timestamp > limit)
-                    && must_not_repeat_older_copy(parts)
+        let from = match self.recheck {
+            Recheck::IfOutOfOrder if must_not_repeat_older_copy(parts) => {
+                let copied = checkpoint.previous_fingerprint().map_or(0, |it| it.origin_timestamp);
+                // One send may hold both the last new messages and the first ones of the refill.
+                let later = destination.writer().queued_record_times().skip(1);
+                let first = (next.offset, next.origin_timestamp);
+                first_out_of_order(copied, std::iter::once(first).chain(later))
             }
-            Recheck::AtFirstMessage | Recheck::Due => true,
-            Recheck::Passed => false,
+            Recheck::AtFirstMessage => Some(position),
+            Recheck::Due(from) => Some(from),
+            Recheck::IfOutOfOrder | Recheck::Passed => None,
         };
-        if !is_due {
-            return Continue(());
-        }
-        self.recheck = Recheck::Due;
+        let Some(from) = from else { return Continue(()) };
+        self.recheck = Recheck::Due(from);
         ctx.request_turn_at(Some(ctx.now.mono));
         Break(FeedTransition::ResumeAgain)
     }
 
     pub fn is_recheck_due(&self) -> bool {
-        self.recheck == Recheck::Due
+        matches!(self.recheck, Recheck::Due(_))
+    }
+
+    /// Whether the search that is due leaves out the start of the log, which has been found new.
+    fn has_accepted_start(&self) -> bool {
+        matches!(self.recheck, Recheck::Due(from) if from > 0)
     }
 
     /// Returns the first poll of the comparison that [`OverlapCheck::check_queue`] has asked for.
     pub fn begin_recheck(&mut self, copy: &CopyState<'_>, end: u64) -> Option<PartitionQuery> {
-        let from = PollFrom::Offset(copy.checkpoint.position());
-        self.is_recheck_due().then(|| self.read_first_message(from, end))
+        let Recheck::Due(from) = self.recheck else { return None };
+        let from = from.max(copy.checkpoint.position());
+        Some(self.read_first_message(PollFrom::Offset(from), end))
     }
 
     fn read_first_message(&mut self, from: PollFrom, destination_end: u64) -> PartitionQuery {
@@ -226,7 +233,6 @@ impl OverlapCheck {
     fn scope(&self, copy: &CopyState<'_>) -> SearchScope {
         let CopyState { config, checkpoint, destination, .. } = copy;
         let is_balanced = config.is_balanced();
-        let has_begun = self.is_recheck_due() && checkpoint.position() > 0;
         // A log that began earlier has been replaced once, which its return does not undo.
         let after_start = checkpoint.first_destination_offset().map(|start| start + 1);
         let continues_from = after_start.min(checkpoint.expected_destination_end());
@@ -237,7 +243,7 @@ impl OverlapCheck {
             },
             last_copied: checkpoint.state_entry().last.map(|last| last.fingerprint),
             continues_from: continues_from.filter(|_| !is_balanced && !self.is_recheck_due()),
-            doubts_older_log: !has_begun,
+            doubts_older_log: !self.has_accepted_start(),
         }
     }
 
@@ -298,12 +304,24 @@ impl OverlapCheck {
                 "it is being filled with messages that are older than the copy".to_owned()
             }
         };
-        if self.is_recheck_due() && copy.checkpoint.position() > 0 {
+        if self.has_accepted_start() {
             // An operator's rebuild may move the position, so only the next queue can tell.
             self.recheck = Recheck::default();
         }
         copy.history.refuse_change(copy.checkpoint, &why)
     }
+}
+
+/// Takes offsets with their origin times, and returns the first one whose time is clearly before
+/// that of its predecessor. The first predecessor has the time `previous`.
+fn first_out_of_order(mut previous: u64, times: impl Iterator<Item = (u64, u64)>) -> Option<u64> {
+    for (offset, time) in times.take_while(|(offset, _)| *offset <= MAX_MESSAGES_BEFORE_REFILL) {
+        if previous > time.saturating_add(ORDER_TOLERANCE_MICROS) {
+            return Some(offset);
+        }
+        previous = time;
+    }
+    None
 }
 
 /// Whether the destination has the copy of an earlier log, and no repeats are expected.
