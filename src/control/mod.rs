@@ -457,17 +457,7 @@ impl Control {
 
     fn handle_message(&self, shard: u16, message: ShardMessage) {
         match message {
-            ShardMessage::Status(mut status) => {
-                for cluster in &status.clusters_awaiting_views {
-                    self.clusters.handle_several_nodes(cluster);
-                }
-                self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
-                self.review_stranded(&status.shard.feeds);
-                if self.shards.handle_status(shard, *status) {
-                    self.changed();
-                }
-                return;
-            }
+            ShardMessage::Status(status) => return self.handle_shard_status(shard, *status),
             ShardMessage::Transfers(transfers) => {
                 let (path, report) = *transfers;
                 let now = self.clock.now().mono;
@@ -526,6 +516,17 @@ impl Control {
             }
         }
         self.wake.notify();
+    }
+
+    fn handle_shard_status(&self, shard: u16, mut status: ShardStatus) {
+        for cluster in &status.clusters_awaiting_views {
+            self.clusters.handle_several_nodes(cluster);
+        }
+        self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
+        self.review_stranded(&status.shard.feeds);
+        if self.shards.handle_status(shard, status) {
+            self.changed();
+        }
     }
 
     fn handle_ended(&self, shard: u16, result: Result<(), String>) {

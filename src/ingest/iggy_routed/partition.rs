@@ -126,6 +126,8 @@ pub(super) struct PartitionReader {
     pub short_since: Option<Millis>,
     /// Since when the replies seem to come from a deleted topic.
     pub deleted_topic_seen_since: Option<Millis>,
+    /// Whether the next reply may still come from a node that the source has left.
+    pub has_left_node: bool,
     judge: Judge,
     /// If the next poll reads the log's first message for the judge: the end that was too low.
     probed_end: Option<u64>,

@@ -1,4 +1,4 @@
-//! Applies `on_history_changed` and `on_offset_expired` for a routed mirror, and reports the losses.
+//! Applies `on_history_changed` and `on_offset_expired` for a routed mirror, and reports losses.
 
 use super::advice::report;
 use super::position::{Basis, PartitionCursor};

@@ -127,8 +127,10 @@ impl UpstreamSession {
 
     pub fn handle_evidence(&mut self, evidence: Evidence, node_in_use: Option<&Arc<str>>) {
         if self.nodes.handle_evidence(evidence, node_in_use) {
-            let readers = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-            readers.for_each(PartitionReader::clear_doubt);
+            for reader in self.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+                reader.clear_doubt();
+                reader.has_left_node = true;
+            }
         }
     }
 
@@ -616,12 +618,10 @@ impl UpstreamSession {
         let place = self.place(topic);
         let has_retention = self.topics[topic].has_retention;
         let cursor = position.cursor(place, id);
-        if self.waits_for_removal(cx, (topic, id), cursor, polled) {
-            return Ok(AnswerEffect::None);
-        }
         let has_first_messages = cursor.next == 0 && polled.count > 0;
-        if has_first_messages && self.nodes.doubts_first_messages(&self.plan, topic) {
-            self.wait(cx.now.mono, topic, id);
+        if self.waits_for_removal(cx, (topic, id), cursor, polled)
+            || self.waits_for_majority(cx.now.mono, (topic, id), has_first_messages)
+        {
             return Ok(AnswerEffect::None);
         }
         let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
@@ -790,6 +790,22 @@ impl UpstreamSession {
     /// Has the topic looked up before any further poll.
     fn look_up_now(&mut self, now: Millis, topic: usize) {
         self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now);
+    }
+
+    /// Returns whether a reply must be dropped, because its node may have missed a purge. Nothing
+    /// else ties the first messages of a partition to its present log.
+    fn waits_for_majority(
+        &mut self,
+        now: Millis,
+        (topic, id): (usize, u32),
+        is_first: bool,
+    ) -> bool {
+        let has_left_node = std::mem::take(&mut self.partition(topic, id).has_left_node);
+        let is_doubted = is_first && self.nodes.doubts_first_messages(&self.plan, topic);
+        if is_doubted {
+            self.wait(now, topic, id);
+        }
+        is_doubted || (is_first && has_left_node)
     }
 
     /// Delays the partition's next poll if this one was answered from a deleted topic, and returns

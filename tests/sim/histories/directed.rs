@@ -246,6 +246,9 @@ fn a_poll_sees_a_recreation_before_a_lookup(engine: Engine) {
         }
         trial.recreate();
         trial.write(100);
+        trial.settle();
+        let stop = trial.report().expect("a source").condition.detail;
+        assert!(stop.contains("was created at"), "it is taken for a purge: {stop}");
         trial.finish();
         assert_eq!((trial.commands, trial.is_stopped()), (1, false), "{:?}", trial.report());
     }

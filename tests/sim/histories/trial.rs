@@ -314,7 +314,9 @@ impl Trial {
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);
         }
         let is_healthy = self.sim.world.clusters[EAST].failed_nodes().is_empty();
-        if !self.setup.engine.asks_upstream(&self.sim) || is_stopped || !is_healthy {
+        // A routed mirror forgets what it has read whenever it gives up a batch.
+        let can_count = self.setup.engine == Engine::Plain || self.is_destination_up();
+        if !self.setup.engine.asks_upstream(&self.sim) || !can_count || is_stopped || !is_healthy {
             self.interrupt_watching();
         }
         self.oracle.handle_watching(self.watching_since, self.sim.world.agenda.wall());

@@ -756,24 +756,34 @@ impl FeedPoller {
         // Let another feed use the oversize permit until the poll is repeated.
         parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
         if let Failure::Refused(code) = *failure {
-            let (reason, detail) = match code {
-                ServerError::UNAUTHORIZED => {
-                    (reason::UNAUTHORIZED, parts.config.describe_denied_read(purpose))
-                }
-                _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
-            };
-            // The lookup below shows whether a topic of a pattern was merely deleted.
-            let is_discovered = parts.upstream.history().topic().is_discovered();
-            if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
-                parts.set_status(ctx, reason, detail);
-            }
-            parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-            parts.upstream.require_topic_lookup();
-            if (ServerError { code }).is_unauthenticated() {
-                parts.upstream.close(ctx);
-            }
+            handle_refusal(parts, ctx, purpose, code);
         }
         Continue(())
+    }
+}
+
+/// Reports a request that upstream has refused, and has the topic looked up after a pause.
+fn handle_refusal(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    purpose: RequestPurpose,
+    code: u32,
+) {
+    let (reason, detail) = match code {
+        ServerError::UNAUTHORIZED => {
+            (reason::UNAUTHORIZED, parts.config.describe_denied_read(purpose))
+        }
+        _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
+    };
+    // The lookup below shows whether a topic of a pattern was merely deleted.
+    let is_discovered = parts.upstream.history().topic().is_discovered();
+    if !(purpose == RequestPurpose::Poll && is_discovered && ServerError { code }.is_not_found()) {
+        parts.set_status(ctx, reason, detail);
+    }
+    parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+    parts.upstream.require_topic_lookup();
+    if (ServerError { code }).is_unauthenticated() {
+        parts.upstream.close(ctx);
     }
 }
 
