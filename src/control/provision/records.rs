@@ -185,6 +185,7 @@ impl ControlRecords {
         });
         let stop = self.state.stops.get(&(pair(name), Some(partition)));
         let stop = stop.and_then(|stop| Some((stop.cause?, stop.detail.clone())));
+        let start = start.map(Box::new);
         (start.is_some() || stop.is_some()).then_some(MirrorEvent::Recalled { start, stop })
     }
 

@@ -11,7 +11,7 @@ pub(crate) enum MirrorEvent {
     /// What the source's control file has saved for this partition: the offset at which its copy
     /// starts, and the cause and detail of a stop that is not resolved yet. The event is sent
     /// before the feed is added.
-    Recalled { start: Option<SavedStartOffset>, stop: Option<(StopCause, String)> },
+    Recalled { start: Option<Box<SavedStartOffset>>, stop: Option<(StopCause, String)> },
     /// The ends of backlogs, and where the destination has stored the copies of a balanced mirror,
     /// according to the state files. The event is sent before the feed is added.
     SavedAcks(SavedAcks),

@@ -135,7 +135,8 @@ impl UpstreamHistory {
     /// Takes those events of the control thread that concern the upstream topic.
     pub fn handle_event(&mut self, event: &MirrorEvent, checkpoint: &MirrorCheckpoint) {
         match *event {
-            MirrorEvent::Recalled { start, ref stop } => {
+            MirrorEvent::Recalled { ref start, ref stop } => {
+                let start = start.as_deref().copied();
                 self.fixed_start = start.filter(|_| checkpoint.entry_with_position().is_none());
                 if matches!(stop, Some((StopCause::HistoryLost, _))) {
                     self.accounts.restore_closed();

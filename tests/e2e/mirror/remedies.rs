@@ -432,3 +432,29 @@ fn status_names_the_clusters_and_systemd_and_a_stop_is_no_recovery() {
     let lines = daemon.lines();
     assert!(lines.iter().all(|line| !line.contains("recovered")), "{lines:#?}");
 }
+
+/// The first remedy of OLDER_UPSTREAM_TOPIC. A mirror without patterns does not see the renames, so
+/// they look like an address that leads to another cluster.
+#[test]
+fn an_older_topic_is_not_followed_and_the_copy_continues_when_its_own_is_back() {
+    let pair = Pair::start();
+    let rig = Rig::without_topic(&pair, 1).with(|it| it.source("on_history_changed", "follow"));
+    let named = |name| TopicName::new(&rig.topic.stream, name);
+    let exchange = |kept_as, replacement| {
+        let mut upstream = Groups::at(&pair.up.address());
+        upstream.rename(&rig.topic, kept_as);
+        upstream.rename(&named(replacement), &rig.topic.topic);
+    };
+    pair.up.create_topic(&named("older"), 1);
+    write(&*pair.up, &named("older"), &rig.workload, 0, 100..150);
+    pair.up.create_topic(&rig.topic, 1);
+    copy(&rig, 10).stop();
+
+    exchange("own", "older");
+    let mut daemon = rig.start();
+    first_remedy(&mut daemon, "history_changed", "lead to the right cluster");
+    assert_eq!(rig.down_end(0), 10);
+    exchange("older", "own");
+    rig.write(0, 10..20);
+    assert_healed(&rig, daemon);
+}
