@@ -399,7 +399,8 @@ impl LogTailComparison {
         // on then, because it checks that the new copy repeats nothing.
         let has_moved =
             self.upstream_end_offset != checkpoint.position() && self.tail.hole.is_none();
-        if !is_copy_intact && !(has_moved && history.follows_changes()) {
+        let is_move_followed = has_moved && history.follows_changes();
+        if !is_copy_intact && !is_move_followed {
             return ComparisonOutcome::Diverged(detail);
         }
         let end = checkpoint.position();

@@ -68,7 +68,7 @@ enum Recheck {
 enum OverlapStep {
     #[default]
     ReadingFirstMessage,
-    Comparing(StoredMessage, SameOffsets),
+    Comparing(Box<(StoredMessage, SameOffsets)>),
     Searching,
 }
 
@@ -76,7 +76,7 @@ enum OverlapStep {
 /// survives a lost connection and can give way to other feeds.
 #[derive(Debug, Default)]
 pub(crate) struct OverlapCheck {
-    step: Box<OverlapStep>,
+    step: OverlapStep,
     destination_end: u64,
     search: Option<Box<CopySearch>>,
     recheck: Recheck,
@@ -138,7 +138,7 @@ impl OverlapCheck {
     }
 
     fn read_first_message(&mut self, from: PollFrom, destination_end: u64) -> PartitionQuery {
-        *self.step = OverlapStep::ReadingFirstMessage;
+        self.step = OverlapStep::ReadingFirstMessage;
         if std::mem::replace(&mut self.destination_end, destination_end) != destination_end {
             self.search = None;
         }
@@ -159,9 +159,10 @@ impl OverlapCheck {
             false => polled.scan(Verify::FramingOnly).unwrap_or_default(),
         };
         let page = Page::new(&records, polled.current_offset);
-        let verdict = match (&mut *self.step, &mut self.search) {
+        let verdict = match (&mut self.step, &mut self.search) {
             (OverlapStep::Searching, Some(search)) => search.handle_page(&page, now),
-            (OverlapStep::Comparing(first, offsets), _) => {
+            (OverlapStep::Comparing(comparison), _) => {
+                let (first, offsets) = &mut **comparison;
                 if let Some(query) = offsets.handle_message(page.first()) {
                     return Continue(OverlapOutcome::Poll(query));
                 }
@@ -178,7 +179,7 @@ impl OverlapCheck {
                 let mut offsets = self.same_offsets(copy, first);
                 match offsets.first_query().filter(|_| !self.is_recheck_due()) {
                     Some(query) => {
-                        *self.step = OverlapStep::Comparing(first, offsets);
+                        self.step = OverlapStep::Comparing(Box::new((first, offsets)));
                         SearchVerdict::Poll(query)
                     }
                     None if needs_proof => self.search(copy, first, now),
@@ -223,7 +224,7 @@ impl OverlapCheck {
 
     /// Continues the search that an earlier resume has begun for this log, or begins one.
     fn search(&mut self, copy: &CopyState<'_>, first: StoredMessage, now: Millis) -> SearchVerdict {
-        *self.step = OverlapStep::Searching;
+        self.step = OverlapStep::Searching;
         let scope = self.scope(copy);
         let begun = self.search.take().filter(|search| search.is_of_log(first));
         let search = begun.unwrap_or_else(|| Box::new(CopySearch::new(scope, first)));
