@@ -131,6 +131,8 @@ impl UpstreamSession {
                 reader.clear_doubt();
                 reader.has_left_node = true;
             }
+            // An emptied log gets its witness only from a lookup that a majority can confirm.
+            self.topics.iter_mut().for_each(|topic| topic.lookup_at = Millis(0));
         }
     }
 

@@ -227,3 +227,8 @@ fn a_plain_mirror_copies_or_reports_every_message() {
 fn a_routed_mirror_copies_or_reports_every_message() {
     seeds::run_trials(300, |seed| run_seed(Engine::Routed, seed));
 }
+
+#[test]
+fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
+    [1031, 1064, 1254].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
