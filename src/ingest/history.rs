@@ -44,6 +44,14 @@ pub fn end_of_log_read(polled: &Polled, cursor: u64) -> u64 {
     if polled.current_offset == 0 && cursor == 1 { 1 } else { end_of_empty_reply(polled) }
 }
 
+/// The end of a log that was read up to `position`, according to a reply with these `records`.
+pub(crate) fn end_of_log_shown(polled: &Polled, records: &[Record], position: u64) -> u64 {
+    match records.last() {
+        Some(last) => end_of_reply(polled, last),
+        None => end_of_log_read(polled, position),
+    }
+}
+
 /// Where the log ends, from a poll of its last message and the records of that reply.
 pub(crate) fn end_of_last_poll(polled: &Polled, records: &[Record]) -> u64 {
     records.last().map_or_else(|| end_of_empty_reply(polled), Record::next_offset)

@@ -13,7 +13,7 @@ use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::anchor::{Anchor, AnchorReply, Tie};
-use crate::ingest::history::{end_of_log_read, end_of_reply};
+use crate::ingest::history::{end_of_log_read, end_of_log_shown, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
 use crate::ingest::iggy::COUNT_MOST;
 use crate::ingest::log_identity::{
@@ -61,8 +61,7 @@ pub(super) struct PollReply<'a> {
 impl PollReply<'_> {
     /// The end of a log that was read up to `next`.
     fn end(&self, next: u64) -> u64 {
-        let end = self.records.last().map(|last| end_of_reply(self.polled, last));
-        end.unwrap_or_else(|| end_of_log_read(self.polled, next))
+        end_of_log_shown(self.polled, &self.records, next)
     }
 
     /// What the reply to a poll from the offset `from` shows.
@@ -210,7 +209,8 @@ impl PartitionReader {
         let mut witness = cursor.witness();
         let untied = self.untied_message.map(|(after, _)| after).unwrap_or_default();
         witness.message = witness.message.or(untied.witness().message);
-        // No reply can be too short for offset 0, so there the message that was seen counts.
+        // Every log reaches offset 0, so a cursor there cannot reveal a purge. The log must then
+        // reach the first message that was polled and not yet accepted.
         let end = if cursor.next == 0 { untied.next } else { cursor.next };
         KnownLog { topic_created_at, partition: id, partition_created_at: None, end, witness }
     }
@@ -258,7 +258,7 @@ impl PartitionReader {
 
     /// Whether a reply has shown messages that the log of the cursor cannot have.
     pub fn is_contradicted(&self) -> bool {
-        matches!(self.judge.finding(), Some((Ending::Rewritten(_), _)))
+        self.judge.has_contradiction()
     }
 
     /// Makes the next poll look again for the messages that this node lacks.

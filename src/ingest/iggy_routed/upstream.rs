@@ -694,7 +694,8 @@ impl UpstreamSession {
         | PollOutcome::Vanished(start) = outcome
             && !self.nodes.observer(&self.plan, topic).confirms_start(&known, start)
         {
-            let (cluster, name) = (self.plan.from.key.clone(), self.name(topic).clone());
+            let cluster = self.plan.from.key.clone();
+            let name = self.name(topic).clone();
             cx.request(Action::CompareStarts { cluster, topic: name, partition: id });
             self.partition(topic, id).doubt_start();
             self.wait(cx.now.mono, topic, id);
@@ -743,7 +744,8 @@ impl UpstreamSession {
         known: &KnownLog,
         shown: ShownLog,
     ) -> Result<Option<PartitionCursor>, SourceError> {
-        let (id, now) = (known.partition, cx.now.mono);
+        let id = known.partition;
+        let now = cx.now.mono;
         let by = self.nodes.observer(&self.plan, topic);
         let reader = &mut self.topics[topic].partitions[id as usize];
         let has_differed = shown.first.is_some() && !reader.is_probing();

@@ -97,6 +97,11 @@ impl Judge {
         self.finding.map(|finding| (finding.ending, finding.since))
     }
 
+    /// Whether a reply has shown a message that the known log cannot have, or cannot lack.
+    pub fn has_contradiction(&self) -> bool {
+        matches!(self.finding(), Some((Ending::Rewritten(_), _)))
+    }
+
     /// Takes an observation that was made `now`, and returns the verdict on it.
     pub fn observe(
         &mut self,

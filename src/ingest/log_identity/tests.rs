@@ -99,7 +99,8 @@ impl World {
 
     fn apply(&mut self, event: Event) -> Result<(), String> {
         self.clock += 2;
-        let (now, log) = (self.clock, &mut self.log);
+        let now = self.clock;
+        let log = &mut self.log;
         let next_log = |created_at| ToyLog { number: now, created_at, ..ToyLog::default() };
         match event {
             Event::Append => log.append_times.push(now),

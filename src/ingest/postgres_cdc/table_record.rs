@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn the_members_of_a_publication_are_frozen_and_names_are_left_alone() {
-        let (schema, name) = (|| "public".to_owned(), || "orders".to_owned());
+        let schema = || "public".to_owned();
+        let name = || "orders".to_owned();
         let records = [
             TableRecord::Member { oid: 7, schema: schema(), name: name(), verified: Lsn(9) },
             TableRecord::MemberGapEnd(Lsn(11)),

@@ -15,7 +15,7 @@ use super::topic::UpstreamTopic;
 use crate::batch::{Fingerprint, TopicName};
 use crate::config::OnHistoryChanged;
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, TopicInfo};
-use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint, is_from_deleted_topic};
+use crate::ingest::history::{end_of_log_shown, fingerprint, is_from_deleted_topic};
 use crate::ingest::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
@@ -486,8 +486,7 @@ impl UpstreamHistory {
 
     /// Whether a reply has shown messages or a topic that the copied log cannot have.
     pub fn is_contradicted(&self) -> bool {
-        matches!(self.judge.finding(), Some((Ending::Rewritten(_), _)))
-            || self.topic.older_topic_since().is_some()
+        self.judge.has_contradiction() || self.topic.older_topic_since().is_some()
     }
 
     /// Whether another topic has taken the name of the one that `checkpoint` has a position in.
@@ -739,7 +738,7 @@ impl UpstreamHistory {
     }
 }
 
-/// The witness that a message with this fingerprint is.
+/// Identifies the message at `offset` in the form in which a witness keeps it.
 pub(crate) fn known_message(offset: u64, message: &Fingerprint) -> KnownMessage {
     KnownMessage { offset, hash: short_fingerprint(message) }
 }
@@ -755,11 +754,7 @@ pub(crate) fn first_message(records: &[Record]) -> Option<ShownMessage> {
 
 /// What the reply to a poll from `from` shows of a log that was read up to `position`.
 pub(crate) fn shown_log(from: u64, position: u64, polled: &Polled, records: &[Record]) -> ShownLog {
-    let end = match records.last() {
-        Some(last) => end_of_reply(polled, last),
-        None => end_of_log_read(polled, position),
-    };
-    ShownLog::new(from, first_message(records), end)
+    ShownLog::new(from, first_message(records), end_of_log_shown(polled, records, position))
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

@@ -53,7 +53,8 @@ impl UpstreamNode {
         (reason, format!("{detail}; {node} {why}"))
     }
 
-    /// Makes the feed resume later, because no majority supports what `detail` describes.
+    /// Makes the feed wait and try again, because a majority of the nodes has not confirmed what
+    /// this node shows. `detail` describes that for status.
     pub fn await_majority<T>(&self, ctx: &Ctx<'_>, since: Millis, detail: String) -> Flow<T> {
         let (reason, detail) = self.describe_doubt(ctx, since, detail);
         retry_later(reason, detail)
