@@ -15,6 +15,11 @@ pub(super) struct UpstreamNodes {
     in_use: Option<Arc<str>>,
     /// Whether this source has seen a log end, which some node may still have.
     has_seen_ending: bool,
+    /// The number of the connection that the latest poll was answered over.
+    connection: Option<u64>,
+    /// Whether that connection has outlasted a comparison, which moves the worker to the chosen
+    /// node. A new one may lead to any node.
+    is_connection_checked: bool,
 }
 
 impl Default for UpstreamNodes {
@@ -24,6 +29,8 @@ impl Default for UpstreamNodes {
             evidence: Evidence::Pending,
             in_use: None,
             has_seen_ending: false,
+            connection: None,
+            is_connection_checked: false,
         }
     }
 }
@@ -31,7 +38,7 @@ impl Default for UpstreamNodes {
 impl UpstreamNodes {
     /// What the next session begins with.
     pub fn take_for_next_session(&mut self) -> UpstreamNodes {
-        UpstreamNodes { may_lag: None, ..std::mem::take(self) }
+        UpstreamNodes { may_lag: None, connection: None, ..std::mem::take(self) }
     }
 
     pub fn has_roster(&self) -> bool {
@@ -49,7 +56,19 @@ impl UpstreamNodes {
     /// Takes the latest comparison of the nodes, and returns whether it has chosen another one.
     pub fn handle_evidence(&mut self, evidence: Evidence, in_use: Option<&Arc<str>>) -> bool {
         self.evidence = evidence;
+        self.is_connection_checked = true;
         std::mem::replace(&mut self.in_use, in_use.cloned()) != self.in_use
+    }
+
+    /// Takes the number of the connection that has answered a poll, or `None` if it may be new.
+    pub fn handle_reply(&mut self, connection: Option<u64>) {
+        self.is_connection_checked &= connection.is_some() && connection == self.connection;
+        self.connection = connection;
+    }
+
+    /// Whether a log has ended, and a new connection may lead to a node that still has it.
+    pub fn may_have_reached_ended_log(&self) -> bool {
+        self.has_seen_ending && !self.is_connection_checked && self.evidence().majority().is_some()
     }
 
     pub fn handle_ending(&mut self) {
@@ -60,8 +79,9 @@ impl UpstreamNodes {
     /// has ended. While the majority is lost, they wait only if a log is known to have ended.
     pub fn doubts_first_messages(&self, plan: &RoutedMirrorPlan, topic: usize) -> bool {
         let is_majority_lost = self.evidence().majority().is_some_and(|it| !it.is_current);
-        (self.has_seen_ending || !is_majority_lost)
-            && self.observer(plan, topic).may_show_ended_log()
+        let is_node_doubted = (self.has_seen_ending || !is_majority_lost)
+            && self.observer(plan, topic).may_show_ended_log();
+        is_node_doubted || self.may_have_reached_ended_log()
     }
 
     pub fn evidence(&self) -> &Evidence {

@@ -217,7 +217,10 @@ impl PartitionReader {
 
     /// The number of messages from `cursor` on that the log is known to have had.
     pub fn backlog(&self, cursor: PartitionCursor) -> u64 {
-        let untied_end = self.untied_message.map_or(0, |(after, _)| after.reply.end);
+        // A reply that has skipped the cursor may be that of the next log, unless it is the first.
+        let is_own = |after: &PartitionCursor| cursor.next == 0 || after.next - 1 == cursor.next;
+        let untied = self.untied_message.map(|(after, _)| after).filter(is_own);
+        let untied_end = untied.map_or(0, |after| after.reply.end);
         cursor.backlog().max(untied_end.saturating_sub(cursor.next))
     }
 

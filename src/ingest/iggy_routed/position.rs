@@ -158,7 +158,7 @@ impl TopicPosition {
     }
 
     /// Gives a witness to each cursor at the end of a log that has no message left to be one.
-    /// Returns whether there was such a cursor.
+    /// A copy from the earliest message begins at that end. Returns whether a cursor has changed.
     pub fn note_emptied_logs(&mut self, info: &TopicInfo, by: &Observer<'_>) -> bool {
         let mut has_changed = false;
         for row in info.partitions.iter().filter(|row| row.messages_count == 0 && row.end() > 0) {
@@ -167,12 +167,14 @@ impl TopicPosition {
                 partition: row.id,
                 ..KnownLog::default()
             };
-            if let Some(cursor) = self.partitions.get_mut(&row.id)
-                && matches!(cursor.basis, Basis::Reached | Basis::Configured)
-                && cursor.next == row.end()
-                && by.confirms_start(&known, row.end())
-            {
-                *cursor = PartitionCursor::at_log_start(row.end());
+            let cursor = self.partitions.get(&row.id).copied().unwrap_or_default();
+            let is_at_end = match cursor.basis {
+                Basis::Earliest => true,
+                Basis::Reached | Basis::Configured => cursor.next == row.end(),
+                Basis::Message { .. } | Basis::Since(_) | Basis::LogStart => false,
+            };
+            if is_at_end && by.confirms_start(&known, row.end()) {
+                self.partitions.insert(row.id, PartitionCursor::at_log_start(row.end()));
                 has_changed = true;
             }
         }

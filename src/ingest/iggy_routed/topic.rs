@@ -1,12 +1,17 @@
 //! One upstream topic of a routed mirror: what its lookups have shown, and when the next is due.
 
+use std::time::Duration;
+
 use super::follow::Follow;
 use super::partition::PartitionReader;
-use super::position::{Basis, MirrorPosition, PartitionCursor};
+use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use super::upstream::UpstreamRequest;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::ingest::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::{Millis, UnixMicros};
+
+/// The time between two lookups of a topic that waits for the comparison of the nodes.
+const DOUBTED_LOOKUP_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct UpstreamTopic {
@@ -69,21 +74,26 @@ impl UpstreamTopic {
         position.topics[self.place].partitions.insert(id, cursor);
     }
 
-    /// Whether a lookup shows another topic than the one that was `read`, or none, and the node
-    /// cannot be believed yet.
-    pub fn doubts(
+    /// Says why the topic of a lookup cannot be believed yet, if that is so.
+    pub fn doubt(
         &mut self,
-        read: Option<u64>,
+        saved: &TopicPosition,
         info: Option<&TopicInfo>,
         by: &Observer<'_>,
         now: Millis,
-    ) -> bool {
-        let Some(topic_created_at) = read else { return false };
+    ) -> Option<&'static str> {
+        let Some(topic_created_at) = saved.created_at else {
+            // After a reset, a node that lags would tie the position to the old topic again.
+            let is_doubted = saved.is_started && by.may_show_replaced_topic(info?.created_at);
+            if is_doubted {
+                self.lookup_at = self.lookup_at.min(now + DOUBTED_LOOKUP_PAUSE);
+            }
+            return is_doubted.then_some("is not confirmed by the other nodes yet");
+        };
         let known = KnownLog { topic_created_at, ..KnownLog::default() };
-        matches!(
-            self.judge.observe(&known, &Observation::Lookup(info), by, now),
-            Verdict::Doubted(_)
-        )
+        let verdict = self.judge.observe(&known, &Observation::Lookup(info), by, now);
+        matches!(verdict, Verdict::Doubted(_))
+            .then_some("is older than the one that was read; the node may lag")
     }
 
     /// Shows a lookup of the topic that is read to the judge of each partition. Returns whether the

@@ -304,7 +304,7 @@ impl UpstreamSession {
                 let end =
                     if awaits_start { end } else { end.max(evidence.end(name, created_at, id)) };
                 // The messages of a log that is too short may all be new.
-                let is_short = (1..cursor.next).contains(&end) && cursor.basis != Basis::Configured;
+                let is_short = end < cursor.next && cursor.basis != Basis::Configured;
                 if is_short || partition.is_contradicted() {
                     return None;
                 }
@@ -524,7 +524,7 @@ impl UpstreamSession {
             return Ok(effect);
         }
         let by = self.nodes.observer(&self.plan, index);
-        let is_in_doubt = self.topics[index].doubts(saved.created_at, info, &by, cx.now.mono);
+        let doubt = self.topics[index].doubt(saved, info, &by, cx.now.mono);
         let is_absent = self.nodes.evidence().date_absence(&name, 0, cx.now.mono).is_some();
         let absence = match info {
             None if is_absent && self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
@@ -533,8 +533,7 @@ impl UpstreamSession {
             }
             None => Some("does not exist"),
             Some(info) if info.partitions.is_empty() => Some("has no partition"),
-            Some(_) if is_in_doubt => Some("is older than the one that was read; the node may lag"),
-            Some(_) => None,
+            Some(_) => doubt,
         };
         self.topics[index].absence = absence.map(|why| format!("upstream topic {name} {why}"));
         // A topic that was read before is missing because somebody has deleted it.
@@ -621,8 +620,9 @@ impl UpstreamSession {
         let has_retention = self.topics[topic].has_retention;
         let cursor = position.cursor(place, id);
         let has_first_messages = cursor.next == 0 && polled.count > 0;
+        self.nodes.handle_reply(connection);
         if self.waits_for_removal(cx, (topic, id), cursor, polled)
-            || self.waits_for_majority(cx.now.mono, (topic, id), has_first_messages)
+            || self.waits_for_majority(cx, (topic, id), has_first_messages)
         {
             return Ok(AnswerEffect::None);
         }
@@ -694,9 +694,7 @@ impl UpstreamSession {
         | PollOutcome::Vanished(start) = outcome
             && !self.nodes.observer(&self.plan, topic).confirms_start(&known, start)
         {
-            let cluster = self.plan.from.key.clone();
-            let name = self.name(topic).clone();
-            cx.request(Action::CompareStarts { cluster, topic: name, partition: id });
+            self.request_comparison(cx, topic, id);
             self.partition(topic, id).doubt_start();
             self.wait(cx.now.mono, topic, id);
             return Ok(None);
@@ -800,16 +798,25 @@ impl UpstreamSession {
     /// else ties the first messages of a partition to its present log.
     fn waits_for_majority(
         &mut self,
-        now: Millis,
+        cx: &mut SourceCtx<'_>,
         (topic, id): (usize, u32),
         is_first: bool,
     ) -> bool {
         let has_left_node = std::mem::take(&mut self.partition(topic, id).has_left_node);
         let is_doubted = is_first && self.nodes.doubts_first_messages(&self.plan, topic);
+        if is_doubted && self.nodes.may_have_reached_ended_log() {
+            self.request_comparison(cx, topic, id);
+        }
         if is_doubted {
-            self.wait(now, topic, id);
+            self.wait(cx.now.mono, topic, id);
         }
         is_doubted || (is_first && has_left_node)
+    }
+
+    /// Has the nodes compared soon, including the starts of this partition.
+    fn request_comparison(&self, cx: &mut SourceCtx<'_>, topic: usize, partition: u32) {
+        let cluster = self.plan.from.key.clone();
+        cx.request(Action::CompareStarts { cluster, topic: self.name(topic).clone(), partition });
     }
 
     /// Delays the partition's next poll if this one was answered from a deleted topic, and returns

@@ -52,6 +52,14 @@ impl<'a> Observer<'a> {
         }
     }
 
+    /// Whether the cluster may have replaced the topic that the node shows as created at that time.
+    pub fn may_show_replaced_topic(&self, created_at: u64) -> bool {
+        match self.evidence {
+            Evidence::Pending => !self.is_chosen_node,
+            _ => self.evidence.topic(self.topic).is_some_and(|it| it.created_at > created_at),
+        }
+    }
+
     /// Whether the cluster has no message below `start`, as the node claims. If it has, another
     /// node must be read, or those messages would be skipped.
     pub fn confirms_start(&self, known: &KnownLog, start: u64) -> bool {
