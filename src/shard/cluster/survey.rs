@@ -527,19 +527,31 @@ impl ClusterSurvey {
     ///
     /// A majority shares a node with the quorum of each commit, but that node may have lost its
     /// disk since. While another node is silent, the time therefore advances only if a majority
-    /// still has all that the cluster had before.
+    /// still has all that the cluster had before. It also stands still while a majority lacks what
+    /// the leader shows, because that leader may have been cut off and have missed a purge.
     fn date_evidence(&self, round: &Round, votes: &[Vote], hidden: Duration) -> Option<Millis> {
         let node_count = self.roster.count();
         let earlier = self.view.evidence.majority();
         let agreed = earlier.map_or(&self.agreed, |it| &it.topics);
         let is_complete =
             |vote: &&Vote| NodeInRound { node: &vote.inventory, agreed }.is_complete(node_count);
-        if votes.len() < node_count
-            && votes.iter().filter(is_complete).count() < self.roster.majority()
-        {
+        let may_lack_commits = votes.len() < node_count
+            && votes.iter().filter(is_complete).count() < self.roster.majority();
+        if may_lack_commits || self.is_majority_short(votes) {
             return earlier?.as_of;
         }
         round.began_at.0.checked_sub(hidden.as_millis() as u64).map(Millis)
+    }
+
+    /// Whether a majority of the nodes lacks messages of the same topic.
+    fn is_majority_short(&self, votes: &[Vote]) -> bool {
+        let mut counts = BTreeMap::<&TopicName, usize>::new();
+        for vote in votes {
+            if let NodeHealth::Behind(deviation) = &self.nodes[vote.index].view.health {
+                deviation.short_topics.iter().for_each(|it| *counts.entry(it).or_default() += 1);
+            }
+        }
+        counts.values().any(|count| *count >= self.roster.majority())
     }
 
     fn update_evidence(&mut self, round: &Round, heard: usize, as_of: Option<Millis>) {
