@@ -16,6 +16,7 @@ use super::topic::UpstreamTopic;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::ingest::log_identity::Observer;
 use crate::shard::pipeline::context::Ctx;
+use crate::statefile::witness::Witness;
 use crate::status::losses::LossKind;
 use crate::status::reason;
 use crate::time::Millis;
@@ -108,6 +109,7 @@ impl LogAccounts {
     pub fn handle_lookup(
         &mut self,
         checkpoint: &MirrorCheckpoint,
+        witness: &Witness,
         info: &TopicInfo,
         by: &Observer<'_>,
         now: Millis,
@@ -124,7 +126,10 @@ impl LogAccounts {
         }
         let is_short =
             self.known_end.has_shrunk() || row.is_none_or(|row| row.end() < entry.position);
-        let seems_purged = is_short && !by.may_counts_lag && checkpoint.has_copied_messages();
+        // A configured position may lie beyond the end of the same log.
+        let was_reached = checkpoint.has_copied_messages()
+            || (1..=witness.proven_end()).contains(&entry.position);
+        let seems_purged = is_short && !by.may_counts_lag && was_reached;
         if is_same_topic && !seems_purged && !self.known_end.has_log_ended() {
             self.later_logs.handle_copied_log(now, info.created_at);
             return false;

@@ -406,7 +406,7 @@ impl UpstreamHistory {
             true => _ = self.judge.observe(&known, &Observation::Lookup(Some(info)), &by, now),
             false => self.judge.clear(),
         }
-        let has_ended = self.accounts.handle_lookup(checkpoint, info, &by, now);
+        let has_ended = self.accounts.handle_lookup(checkpoint, &self.witness, info, &by, now);
         self.is_stop_outdated |= has_ended && self.follows_changes();
     }
 
