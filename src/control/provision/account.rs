@@ -57,6 +57,8 @@ struct UncopiedLog {
 #[derive(Debug, Default)]
 pub(super) struct Account {
     topic_created_at: u64,
+    /// The creation time of the newest topic that has had the name before this one.
+    newest_predecessor: u64,
     logs: BTreeMap<u32, UncopiedLog>,
     /// The partitions of this topic in which a log has ended.
     ended_partitions: BTreeSet<u32>,
@@ -76,6 +78,9 @@ pub(super) struct EndedBacklog {
     /// The end offsets of those logs that the topic had when it was first seen under this name.
     pub ends: BTreeMap<u32, u64>,
     earlier_purges: u64,
+    /// Whether the topic may live on elsewhere. That is so if it or its successor is older than an
+    /// earlier topic of the name, as when the address leads to another cluster for a while.
+    may_return: bool,
 }
 
 impl Account {
@@ -146,6 +151,8 @@ impl Account {
     /// Takes out the logs that a lookup no longer shows, and returns their backlogs.
     pub fn close(&mut self, info: Option<&TopicInfo>) -> Vec<EndedBacklog> {
         let mut ended = Vec::new();
+        let has_older_topic = self.topic_created_at < self.newest_predecessor
+            || info.is_some_and(|info| info.created_at < self.topic_created_at);
         for (cause, partitions) in self.endings(info) {
             let logs: Vec<_> = self.logs.extract_if(.., |id, _| partitions.contains(id)).collect();
             let counts = logs.iter().map(|(id, log)| (*id, log.backlog())).collect();
@@ -157,6 +164,7 @@ impl Account {
                 counts,
                 ends,
                 earlier_purges: self.purges,
+                may_return: cause == LossCause::Replaced && has_older_topic,
             });
             self.has_had_ending = true;
             self.purges += u64::from(cause == LossCause::Purged);
@@ -171,7 +179,9 @@ impl Account {
         rows: impl Iterator<Item = &'a PartitionInfo>,
         from: BacklogStart,
     ) {
-        if std::mem::replace(&mut self.topic_created_at, topic_created_at) != topic_created_at {
+        let previous = std::mem::replace(&mut self.topic_created_at, topic_created_at);
+        if previous != topic_created_at {
+            self.newest_predecessor = self.newest_predecessor.max(previous);
             self.purges = 0;
             self.ended_partitions.clear();
         }
@@ -264,7 +274,7 @@ impl EndedBacklog {
     }
 
     /// The loss of `count` messages, for the topic's `name` or for a former one as its `subject`.
-    /// No poll has confirmed a purge, so that is only suspected.
+    /// No poll has confirmed a purge, so that is only suspected, like a topic that may return.
     pub fn loss(&self, name: &TopicPlan, subject: &TopicPlan, count: u64, now: UnixMicros) -> Loss {
         let TopicPlan { upstream, downstream } = name;
         let event = match self.cause {
@@ -273,9 +283,9 @@ impl EndedBacklog {
             LossCause::Purged => "was purged or lost its tail".to_owned(),
             LossCause::Removed(id, _) => format!("lost partition {id}"),
         };
-        let (kind, reason) = match self.cause {
-            LossCause::Purged => (LossKind::Suspected, "possible_gap"),
-            _ => (LossKind::Skipped, "gap"),
+        let (kind, reason) = match self.cause == LossCause::Purged || self.may_return {
+            true => (LossKind::Suspected, "possible_gap"),
+            false => (LossKind::Skipped, "gap"),
         };
         let topic = match subject == name {
             true => upstream.to_string(),
