@@ -7,8 +7,8 @@
 //! * No certain loss counts a message that was copied, or that a majority still has.
 //! * A lag of 0 is never dated after a message that is not copied.
 //!
-//! [`Excuses`] and [`Oracle::is_countable`] have the exceptions. Reports name no log, so losses are
-//! compared by their sums.
+//! [`Excuses`], [`Oracle::is_countable`] and [`Life::resembles_kept_log`] have the exceptions.
+//! Reports name no log, so losses are compared by their sums.
 
 use std::collections::BTreeSet;
 
@@ -52,6 +52,8 @@ struct Life {
     own_end: Option<usize>,
     /// Lookups have had the time to show that this is not the previous log.
     is_evident: bool,
+    /// The end of the previous log, if a node that is cut off has kept it.
+    kept_end: Option<usize>,
 }
 
 impl Life {
@@ -66,7 +68,16 @@ impl Life {
             noticed_end: 0,
             own_end: matches!(origin, Origin::Refill { .. }).then_some(0),
             is_evident: false,
+            kept_end: None,
         }
+    }
+
+    /// Whether the log may have been as long as the kept one at `time` or later. The nodes are
+    /// compared by their offsets, so they then seem to have the same log.
+    fn resembles_kept_log(&self, time: u64) -> bool {
+        self.kept_end.is_some_and(|end| {
+            self.messages.len() >= end && self.messages.get(end).is_none_or(|(_, at)| *at >= time)
+        })
     }
 
     fn serials(&self, from: usize) -> impl Iterator<Item = Serial> {
@@ -155,6 +166,17 @@ impl Oracle {
         self.lives.push(life);
     }
 
+    /// Notes that a node has missed the latest purge, and keeps a log that ends at `end`.
+    pub fn handle_missed_purge(&mut self, end: usize) {
+        self.life_mut().kept_end = Some(end);
+    }
+
+    /// Notes that the operator has discarded the position. If it lay in the present log, the mirror
+    /// cannot count what has expired beyond it.
+    pub fn handle_reset(&mut self) {
+        self.excuses.may_undercount |= self.has_begun(self.life()) && self.life().log_start > 0;
+    }
+
     /// Notes that the mirror has saved where its copy starts.
     pub fn handle_saved_start(&mut self, starts_at_latest: bool) {
         let life = self.life_mut();
@@ -223,6 +245,7 @@ impl Oracle {
     pub fn check_lag(&self, report: &Report) {
         if let (Some(0), Some(as_of), Some(offset)) =
             (report.lag, report.lag_as_of, self.backlog().next())
+            && !self.life().resembles_kept_log(as_of)
         {
             let (serial, appended_at) = self.life().messages[offset];
             let message = self.describe(serial);

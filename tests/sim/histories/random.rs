@@ -177,7 +177,9 @@ impl Play {
 
     fn purge_behind_a_node(&mut self) {
         self.trial.cut_off(self.rng.usize(0..3));
+        let kept_end = self.trial.log().next() as usize;
         self.replace_log();
+        self.trial.oracle.handle_missed_purge(kept_end);
         self.pause();
         if self.rng.bool() {
             self.trial.hide_majority(self.rng.u64(0..3 * GRACE));
@@ -231,4 +233,44 @@ fn a_routed_mirror_copies_or_reports_every_message() {
 #[test]
 fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
     [1031, 1064, 1254].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn a_reset_does_not_return_to_the_topic_of_a_node_that_lags() {
+    run_seed(Engine::Routed, 908);
+}
+
+#[test]
+fn a_copy_of_an_emptied_log_reports_what_expires_before_its_first_message() {
+    run_seed(Engine::Routed, 1248);
+}
+
+#[test]
+fn a_new_log_with_one_message_has_no_lag_of_0() {
+    run_seed(Engine::Routed, 1702);
+}
+
+#[test]
+fn a_new_connection_does_not_bring_an_ended_log_back() {
+    run_seed(Engine::Routed, 1798);
+}
+
+#[test]
+fn the_end_of_the_next_log_is_no_backlog_of_the_ended_one() {
+    run_seed(Engine::Routed, 985);
+}
+
+#[test]
+fn a_leader_that_has_missed_a_purge_does_not_date_a_lag_of_0() {
+    run_seed(Engine::Plain, 415);
+}
+
+#[test]
+fn a_log_between_two_purges_is_reported_although_nothing_was_copied() {
+    run_seed(Engine::Plain, 665);
+}
+
+#[test]
+fn a_visit_to_another_cluster_before_the_first_copy_is_no_certain_loss() {
+    [556, 589].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
 }

@@ -269,6 +269,7 @@ impl Trial {
             }
             Engine::Routed => {
                 reset_as_advised(&mut self.sim.world.disk, report.condition.advice);
+                self.oracle.handle_reset();
                 self.sim.start();
             }
         }
