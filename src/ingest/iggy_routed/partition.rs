@@ -322,6 +322,10 @@ impl PartitionReader {
         if let Some(end) = self.probed_end {
             return PollOutcome::Doubtful(ShownLog { end, ..reply.shown(0, cursor) });
         }
+        // Another node may have the messages that the earlier reply has skipped.
+        if is_new_connection && self.jump.take().is_some() {
+            return PollOutcome::Again;
+        }
         let tie = self.tie(cursor);
         let end = end_of_log_read(reply.polled, cursor.next);
         let end = if self.vanished_end == Some(end) { cursor.next } else { end };

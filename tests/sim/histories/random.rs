@@ -274,3 +274,8 @@ fn a_log_between_two_purges_is_reported_although_nothing_was_copied() {
 fn a_visit_to_another_cluster_before_the_first_copy_is_no_certain_loss() {
     [556, 589].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
 }
+
+#[test]
+fn the_replies_of_two_nodes_do_not_add_up_to_a_hole() {
+    run_seed(Engine::Routed, 1940);
+}
