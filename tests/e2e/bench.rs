@@ -347,6 +347,34 @@ fn the_newer_protocol_is_compared_with_the_older_and_with_no_peer_that_lacks_it(
 }
 
 #[test]
+fn routing_is_compared_with_fewer_topics_or_with_a_plain_mirror() {
+    let dir = scratch();
+    let routed = "relay --route-topics 300 --partitions 2 --messages 6000 --runs 1";
+    for (flags, peer_topics) in [("", None), (" --baseline-topics 3", Some(3))] {
+        let report = report(&dir, &format!("{routed}{flags}"));
+        let machine = &report["machine"];
+        assert_eq!((&machine["route_topics"], &machine["peer"]), (&300.into(), &"baseline".into()));
+        assert_eq!(machine["peer_route_topics"].as_u64(), peer_topics);
+        // Each of the 300 topics needs a send of its own.
+        let per_send = |side: &str| number(&report[side]["messages_per_send"]);
+        assert!(per_send("ours") <= 20.0 && per_send("peer") > 20.0, "{report:#}");
+    }
+    for (flags, words) in [
+        ("--route-topics 0", "1..=4000"),
+        ("--route-topics 9 --size 100", "cannot be used with"),
+        ("--route-topics 9 --baseline-topics 3 --peer none", "cannot be used with"),
+        ("--baseline-topics 3 --events", "cannot be used with"),
+        ("--baseline-topics 3", "--route-topics"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        let refused = command.args(["bench", "relay"]).args(flags.split(' ')).output();
+        let refused = refused.expect("the binary");
+        assert_eq!(refused.status.code(), Some(2), "{flags}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(words), "{flags}");
+    }
+}
+
+#[test]
 fn a_run_may_be_as_long_as_one_says_and_stand_alone() {
     let dir = scratch();
     let alone = "relay --size 100 --record 50 --duration 1 --runs 1 --latency 0 --peer none";

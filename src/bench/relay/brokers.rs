@@ -359,21 +359,36 @@ impl Upstream {
 
     /// An empty topic. A built-in broker checks the messages that it receives, and discards them.
     pub fn destination(&self) -> Result<Destination, BenchError> {
-        self.open_destination(true)
+        self.open_destination(None, true)
     }
 
     /// An empty topic whose messages can be read again.
     pub(super) fn storing_destination(&self) -> Result<Destination, BenchError> {
-        self.open_destination(false)
+        self.open_destination(None, false)
     }
 
-    fn open_destination(&self, discard: bool) -> Result<Destination, BenchError> {
+    /// Empty topics of one partition each, whose names end in `-1` to `-count`.
+    pub(super) fn routed_destination(&self, count: u32) -> Result<Destination, BenchError> {
+        self.open_destination(Some(count), true)
+    }
+
+    fn open_destination(
+        &self,
+        route_topics: Option<u32>,
+        discard: bool,
+    ) -> Result<Destination, BenchError> {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
-        let names = Vec::from_iter((0..self.topics).map(|number| numbered(&topic, number)));
-        let partitions = self.shape.partitions;
+        let (numbers, partitions) = match route_topics {
+            Some(count) => (1..count + 1, 1),
+            None => (0..self.topics, self.shape.partitions),
+        };
+        let names = Vec::from_iter(numbers.map(|number| numbered(&topic, number)));
         let end = match &self.end {
             BrokerPair::Real { down, dialled, .. } => {
-                down.create_topics(&names, partitions)?;
+                match route_topics {
+                    Some(_) => down.create_routed_topics(&names)?,
+                    None => down.create_topics(&names, partitions)?,
+                }
                 let discarded = if discard { names } else { Vec::new() };
                 DestinationEnd::Real {
                     stream: down.clone(),

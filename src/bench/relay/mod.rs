@@ -23,6 +23,7 @@ pub(super) mod live;
 mod matrix;
 mod payloads;
 mod real;
+mod routing;
 mod side;
 pub mod strain;
 mod timeline;
@@ -45,6 +46,7 @@ use self::link::{EmulatedLink, LinkOptions, Meter, Path};
 use self::payloads::{PayloadOptions, Payloads};
 pub(crate) use self::real::take_leftover_flag;
 use self::real::{ClusterOptions, ClusterPair, WriteVolume};
+use self::routing::RoutingOptions;
 pub(crate) use self::side::Overrides;
 pub use self::side::{CopierKind, Side};
 use self::timeline::AckTimeline;
@@ -72,6 +74,8 @@ const USUAL_MESSAGES: u64 = 4_000_000;
 const USUAL_DIFFERENT_BYTES: u64 = 500_000_000;
 /// The usual length of a run across a link, most of which is then at the steady rate.
 const LINK_RUN: Duration = Duration::from_secs(20);
+/// The longest run with `--route-topics`, whose sides can differ twentyfold in speed.
+const ROUTED_RUN: Duration = Duration::from_secs(12);
 /// Through a gateway, a link carries up to about this many times as many events.
 const GATEWAY_GAIN: f64 = 6.0;
 /// A run may take this many times as long as its link needs.
@@ -197,6 +201,8 @@ pub(crate) struct RelayOptions {
     pub link: LinkOptions,
     #[command(flatten)]
     pub payloads: PayloadOptions,
+    #[command(flatten)]
+    pub routing: RoutingOptions,
     /// Send tidegate's traffic through a gateway beside the far server. Unless --peer is given, the
     /// peer is tidegate without a gateway. Without --events or --payloads each message is random
     #[arg(long, requires = "link_round_trip",
@@ -255,7 +261,7 @@ impl RelayOptions {
             .then_some(setting.shards);
         let sizes =
             if self.omits_batch_bytes { Overrides::default() } else { Overrides::all(setting) };
-        Overrides { shards, ..sizes }
+        Overrides { shards, route_topics: self.routing.route_topics, ..sizes }
     }
 
     /// Says which limit the arguments exceed together.
@@ -288,13 +294,14 @@ impl RelayOptions {
         if let Some(server_version) = self.baseline_version {
             return peer(CopierKind::Ours, Brokers { server_version });
         }
+        let is_own_peer = self.gateway || self.routing.route_topics.is_some();
         let instead = "--baseline-version 0.9 compares with tidegate on 0.9";
         match args.peer {
             _ if is_newer && args.up.is_some() => Err(format!(
                 "--server-version {version} is for the built-in brokers; --up and --down expect \
                  servers of release 0.9"
             )),
-            _ if self.gateway && self.omits_peer => peer(CopierKind::Ours, self.brokers),
+            _ if is_own_peer && self.omits_peer => peer(CopierKind::Ours, self.brokers),
             Peer::None => Ok(None),
             _ if self.clusters.has_file() || self.topics > Some(1) => match self.omits_peer {
                 true => Ok(None),
@@ -398,6 +405,7 @@ pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
         Ok(payloads) => payloads.or_else(|| may_compress.then(|| Payloads::random(args.size))),
         Err(why) => return report::fail(args.json, Exit::Usage, &why),
     };
+    let payloads = options.routing.topic_counts().map(Payloads::routed_events).or(payloads);
     if let Some(rows) = options.matrix {
         let events = payloads.unwrap_or_else(Payloads::events);
         let congestion = options.link.link_congestion;
@@ -432,7 +440,8 @@ fn perform(
     let mut upstream = bench.upstream(ours.brokers)?;
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
-    let direct = Bench { uses_gateway: false, ..bench.clone() };
+    let overrides = Overrides { route_topics: bench.baseline_topics, ..bench.overrides };
+    let baseline = Bench { uses_gateway: false, overrides, ..bench.clone() };
     let mut watch = BottleneckWatch::new(bench.configured.as_ref())?;
     let watched = Bench { tables: watch.admin_table(), ..bench.clone() };
     for turn in 0..args.runs {
@@ -441,7 +450,7 @@ fn perform(
             let upstream = other.unwrap_or(&mut upstream);
             let run = match side.column {
                 ReportColumn::Ours => watch.during(|| watched.measure(side.who, upstream))?,
-                ReportColumn::Peer => direct.measure(side.who, upstream)?,
+                ReportColumn::Peer => baseline.measure(side.who, upstream)?,
             };
             progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), size)));
             figures.add(side.column, run);
@@ -520,6 +529,8 @@ struct Bench {
     /// The clusters of `--config`.
     configured: Option<ClusterPair>,
     topics: u32,
+    /// The number of topics that the peer routes to, if it routes.
+    baseline_topics: Option<u32>,
     /// The messages a second of `--rate`.
     rate: Option<u32>,
     round_trip: Duration,
@@ -547,6 +558,7 @@ impl Bench {
             real: None,
             configured: None,
             topics: 1,
+            baseline_topics: None,
             rate: None,
             round_trip: Duration::ZERO,
             link: None,
@@ -602,6 +614,10 @@ impl Bench {
             ..Setting::usual()
         };
         let has_unknown_rate = options.gateway || configured.is_some();
+        let cut_off = match options.routing.route_topics {
+            Some(_) => Some(ROUTED_RUN),
+            None => (has_unknown_rate && args.messages.is_none()).then_some(LINK_RUN),
+        };
         Ok(Bench {
             overrides: options.overrides(&setting),
             real: real(&args.up).zip(real(&args.down)),
@@ -610,9 +626,10 @@ impl Bench {
             link: path.map(open).transpose()?,
             payloads,
             uses_gateway: options.gateway,
-            cut_off: (has_unknown_rate && args.messages.is_none()).then_some(LINK_RUN),
+            cut_off,
             configured,
             topics,
+            baseline_topics: options.routing.baseline_topics,
             rate: options.rate,
             duration: args.duration.map(Duration::from_secs),
             ..Bench::new(setting, messages, &ConditionWaiter::for_bench(limit)?)
@@ -654,6 +671,8 @@ impl Bench {
             Some("its steady rate may be more than the link carries")
         } else if self.uses_gateway || self.topics > 1 {
             Some("its run has one topic and no gateway")
+        } else if self.overrides.route_topics.is_some() {
+            Some("its run has no routing")
         } else {
             None
         }
@@ -675,7 +694,10 @@ impl Bench {
 
     /// One run, from the start of a process to its end.
     fn measure(&self, who: CopierKind, upstream: &mut Upstream) -> Result<RelayRun, BenchError> {
-        let mut destination = upstream.destination()?;
+        let mut destination = match self.overrides.route_topics {
+            Some(topics) => upstream.routed_destination(topics)?,
+            None => upstream.destination()?,
+        };
         let start_gateway = |link| Gateway::start(link, upstream, &destination, &self.waiter);
         let gateway =
             self.link.as_deref().filter(|_| self.uses_gateway).map(start_gateway).transpose()?;
@@ -719,11 +741,12 @@ impl Bench {
         let topics = u64::from(self.topics);
         let expected = upstream.messages() * topics;
         let mut timeline = AckTimeline::new(self.link.is_some() || self.configured.is_some());
+        let listed_topics = self.overrides.route_topics.map_or(topics, u64::from);
         let mut polls = 0_u64;
         side.until(&self.waiter, "the last message at the destination", || {
             polls += 1;
             // A real server lists every topic for this, so many topics are counted less often.
-            if !upstream.is_loopback() && !polls.is_multiple_of(10 + topics / 10) {
+            if !upstream.is_loopback() && !polls.is_multiple_of(10 + listed_topics / 10) {
                 return Ok(false);
             }
             let seen = destination.acked()?.messages;
@@ -771,6 +794,8 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
     let default_buffers = SHARD_BUFFERS * u64::from(args.shards);
     let mut machine = super::machine(json!({
         "topics": bench.topics,
+        "route_topics": bench.overrides.route_topics,
+        "peer_route_topics": bench.baseline_topics,
         "rate": bench.rate,
         "size": bench.setting.shape.size,
         "payloads": bench.payloads.as_ref().map(Payloads::json),

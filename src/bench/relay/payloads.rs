@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 
+use super::routing::with_route_fields;
 use crate::bench::events::EventGenerator;
 use crate::bench::plain_message;
 use crate::config::value;
@@ -89,6 +90,8 @@ pub(super) struct Payloads {
 #[derive(Clone, Debug)]
 enum PayloadSource {
     Events(EventGenerator),
+    /// Events with a field to route by for each of these numbers of topics.
+    RoutedEvents(EventGenerator, Vec<u32>),
     /// Bytes that do not compress.
     Random(SizeRange),
     Lines {
@@ -120,9 +123,18 @@ impl Payloads {
     }
 
     pub fn events() -> Payloads {
+        Payloads::with_sampled_size(PayloadSource::Events(EventGenerator::new(SEED)))
+    }
+
+    pub fn routed_events(topic_counts: Vec<u32>) -> Payloads {
         let events = EventGenerator::new(SEED);
-        let bytes: usize = events.clone().take(SAMPLED_EVENTS).map(|event| event.len()).sum();
-        Payloads::new(PayloadSource::Events(events), (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
+        Payloads::with_sampled_size(PayloadSource::RoutedEvents(events, topic_counts))
+    }
+
+    fn with_sampled_size(content: PayloadSource) -> Payloads {
+        let mut sample = Payloads::new(content.clone(), 0);
+        let bytes: usize = (0..SAMPLED_EVENTS).map(|_| sample.next_payload().len()).sum();
+        Payloads::new(content, (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
     }
 
     pub fn random(size: u32) -> Payloads {
@@ -175,6 +187,9 @@ impl Payloads {
     fn next_payload(&mut self) -> Bytes {
         match &mut self.content {
             PayloadSource::Events(events) => events.next_event().into(),
+            PayloadSource::RoutedEvents(events, counts) => {
+                with_route_fields(&events.next_event(), counts, &mut self.rng).into()
+            }
             PayloadSource::Random(sizes) => {
                 let mut bytes = vec![0; self.rng.usize(sizes.least..=sizes.most)];
                 self.rng.fill(&mut bytes);
@@ -191,7 +206,9 @@ impl Payloads {
     /// What the payloads are, for reports.
     pub fn json(&self) -> Value {
         match &self.content {
-            PayloadSource::Events(_) => json!({ "kind": "events" }),
+            PayloadSource::Events(_) | PayloadSource::RoutedEvents(..) => {
+                json!({ "kind": "events" })
+            }
             PayloadSource::Random(SizeRange { least, most }) if least < most => {
                 json!({ "kind": "random", "sizes": [least, most] })
             }
@@ -203,7 +220,7 @@ impl Payloads {
     /// The same in a word.
     pub fn name(&self) -> &'static str {
         match self.content {
-            PayloadSource::Events(_) => "events",
+            PayloadSource::Events(_) | PayloadSource::RoutedEvents(..) => "events",
             PayloadSource::Random(_) => "random bytes",
             PayloadSource::Lines { .. } => "a file's lines",
         }

@@ -12,6 +12,7 @@ use super::copy::{DOWN, UP};
 use super::gateway::GatewayRoute;
 use super::link::Far;
 use super::real::{DOWNSTREAM, Tuning, UPSTREAM, lines};
+use super::routing::route_tables;
 use super::{Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::process::{Ended, Process, daemon_command};
@@ -55,6 +56,8 @@ pub(crate) struct Overrides {
     pub max_batch_bytes: Option<u64>,
     pub max_buffered_bytes: Option<u64>,
     pub gateway: Option<GatewayRoute>,
+    /// Makes the source a routed mirror with this many destination topics.
+    pub route_topics: Option<u32>,
 }
 
 impl Overrides {
@@ -65,6 +68,7 @@ impl Overrides {
             max_batch_bytes: Some(setting.max_batch_bytes),
             max_buffered_bytes: Some(setting.buffers()),
             gateway: None,
+            route_topics: None,
         }
     }
 
@@ -295,8 +299,13 @@ fn config(
     let to = text(file.map_or(DOWNSTREAM, |file| &file.to));
     config += &format!("[sources.bench]\nkind = \"iggy\"\nfrom = {from}\nto = {to}\n");
     config += &lines(&mirror);
-    config += "include = [\n";
     let stream = text(upstream.stream());
+    if let Some(count) = overrides.route_topics {
+        let topic = text(Upstream::TOPIC);
+        config += &format!("include = [{{ stream = {stream}, topic = {topic} }}]\n");
+        return config + &route_tables(upstream.stream(), destination.topic(), count);
+    }
+    config += "include = [\n";
     for (from, to) in upstream.pairs(destination) {
         let (from, to) = (text(&from), text(&to));
         config += &format!("  {{ stream = {stream}, topic = {from}, to_topic = {to} }},\n");

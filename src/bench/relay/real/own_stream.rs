@@ -11,6 +11,8 @@ use super::{ClusterClient, ClusterPair};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::bench::error::BenchError;
 use crate::cli::report;
+use crate::config::{Durability, TopicDefaults};
+use crate::fanout::ensure::topic_options;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Reply, Request, ServerError};
 
@@ -21,6 +23,15 @@ const PARTITIONS_AT_ONCE: u32 = 48;
 /// A deletion is repeated for this long while the cluster is unavailable.
 const CLEANUP_LIMIT: Duration = Duration::from_secs(30);
 const CLEANUP_PAUSE: Duration = Duration::from_millis(500);
+/// What a routed source without `topic_defaults` creates.
+const ROUTED_TOPIC: TopicDefaults = TopicDefaults {
+    partitions_count: 1,
+    compression_algorithm: None,
+    replication_factor: None,
+    message_expiry: None,
+    max_topic_size: None,
+    durability: Durability::Persisted,
+};
 
 /// A destructor cannot return its failure, so it leaves it here for the exit code.
 static HAS_LEFTOVER: AtomicBool = AtomicBool::new(false);
@@ -85,6 +96,20 @@ impl OwnStream {
                 client.ask(Request::CreatePartitions { stream, topic: topic.clone(), add }).await?;
             }
             Ok(())
+        })
+    }
+
+    /// Creates topics as a routed source would, so that the server syncs each send to its disk.
+    pub fn create_routed_topics(&self, topics: &[String]) -> Result<(), BenchError> {
+        let partitions = ROUTED_TOPIC.partitions_count;
+        self.for_each_topic(topics, partitions, async move |client, stream, topic| {
+            let known = match client.ask(Request::DescribeTopicOptions).await? {
+                Reply::Options(known) => known,
+                _ => Vec::new(),
+            };
+            let catalogue = known.into_iter().map(|option| option.key).collect();
+            let (options, _) = topic_options(&ROUTED_TOPIC, &catalogue);
+            create_once(client, Request::CreateTopic { stream, topic, partitions, options }).await
         })
     }
 
