@@ -88,7 +88,7 @@ pub(super) struct WatchedStream {
     busy_rounds: u8,
     /// One bit for each of the latest rounds, which is set if that round has found a change.
     changed_rounds: u16,
-    /// When a round has last found a change.
+    /// When a round has last found a change, or has had a new topic.
     changed_at: Millis,
     /// The size of the longest listing so far, which includes the topics that are not watched.
     listing_bytes: u64,
@@ -108,7 +108,8 @@ impl WatchedStream {
         if !self.topics.contains_key(&name.topic) {
             self.topics.insert(name.topic.clone(), WatchedTopic::new(name.clone()));
             self.unchanged_at = None;
-            self.has_active_topics = true;
+            // The topic may be busy, as after a takeover, which only a second round can show.
+            self.request_full_round();
         }
     }
 
@@ -151,6 +152,10 @@ impl WatchedStream {
         outputs: &mut WatcherOutputs,
     ) -> bool {
         self.topics.retain(|_, topic| topic.awaits_first_lookup() || is_wanted(&topic.name));
+        if self.topics.values().any(WatchedTopic::is_new) {
+            // This keeps the pause before the second round short.
+            self.changed_at = now;
+        }
         let is_full = self.is_full_round_requested || now >= self.full_round_at;
         let is_due = |topic: &WatchedTopic| is_full || topic.is_active(now);
         let due = || self.topics.values().filter(|topic| is_due(topic));

@@ -121,6 +121,15 @@ fn a_quiet_stream_costs_summaries_and_a_rare_listing_and_is_still_seen() {
 }
 
 #[test]
+fn a_topic_that_is_busy_when_its_watch_begins_is_not_taken_for_idle() {
+    let mut rig = Rig { round_trip: 1, ..Rig::new(1, 1, false) };
+    rig.watcher = TopicWatcher::new(IdlePace::default());
+    rig.watcher.watch(&name(0));
+    rig.run(IdlePace::default().watch_pause().as_millis() as u64 / 2, |_| Some((0, 0)));
+    assert!(rig.changes.len() > 1, "{:?}", rig.changes);
+}
+
+#[test]
 fn one_message_costs_three_listings_and_a_lookup_only_in_a_topic_of_many_partitions() {
     for (partitions, lookups, named) in [(3, 0, None), (6, 1, Some([(2, Some(2))].into()))] {
         let mut rig = Rig::new(100, partitions, true);

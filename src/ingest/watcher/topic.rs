@@ -135,9 +135,13 @@ impl WatchedTopic {
         }
     }
 
+    pub fn is_new(&self) -> bool {
+        !self.was_looked_up
+    }
+
     /// Whether the topic must be kept although it may no longer be wanted.
     pub fn awaits_first_lookup(&self) -> bool {
-        !self.was_looked_up || self.pending_lookup.is_some()
+        self.is_new() || self.pending_lookup.is_some()
     }
 
     /// Whether every change that a request has shown has also been reported.
