@@ -27,8 +27,9 @@ use super::layout::wide;
 use super::record::{MessageView, Relay};
 use crate::sabotage::{self, Sabotage};
 
-/// The most poll replies whose records go into one merged batch.
-pub const PARTS_MOST: usize = 16;
+/// The most poll replies whose records go into one merged batch. A nearby upstream can answer one
+/// poll in each millisecond while a send crosses a long link and its ack returns.
+pub const PARTS_MOST: usize = 512;
 /// When records are merged, those up to this length are moved next to each other. A larger record
 /// stays where it is, and becomes a separate part of the vectored write.
 pub const SMALL_RECORD: usize = 64 * 1024;

@@ -313,7 +313,7 @@ impl Connector<'_> {
         let fd = socket.as_raw_fd();
         let mut stream = Stream::new(socket);
         let exchange = async {
-            tcp::select_congestion_control(fd, &access.congestion_control);
+            stream.congestion = tcp::select_congestion_control(fd, &access.congestion_control);
             if access.can_enlarge_send_buffer {
                 tcp::enlarge_send_buffer(fd);
             }

@@ -43,6 +43,10 @@ impl WriteBatch {
         self.frames.is_empty()
     }
 
+    pub(super) fn unwritten_bytes(&self) -> usize {
+        self.unwritten_bytes
+    }
+
     /// Moves frames from the front of `queue` into the batch until the batch is full.
     pub fn fill_from(&mut self, queue: &mut VecDeque<Frame>) {
         while self.frames.len() < MAX_FRAMES && self.unwritten_bytes < BATCH_TARGET_BYTES {

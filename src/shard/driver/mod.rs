@@ -18,6 +18,7 @@ mod alarm;
 pub mod allocator;
 pub mod child;
 pub mod clock;
+mod congestion;
 pub mod conn;
 mod connect;
 mod dial;

@@ -13,6 +13,7 @@ use monoio::io::{AsyncReadRent, AsyncWriteRent};
 use monoio::net::TcpStream;
 use monoio::net::tcp::{TcpOwnedReadHalf, TcpOwnedWriteHalf};
 
+use super::congestion::CongestionChoice;
 use super::dial::ConnTask;
 use super::packing::{BlockReader, BlockWriter};
 use super::tls::Session;
@@ -24,6 +25,8 @@ pub(crate) struct Stream<S = TcpStream> {
     transport: Transport<S>,
     replies: Option<Box<Unpacked>>,
     requests: Option<Box<BlockWriter>>,
+    /// Set if the socket's congestion control is to follow its traffic.
+    pub(super) congestion: Option<CongestionChoice>,
 }
 
 /// The reading direction of a [`Stream`].
@@ -48,7 +51,8 @@ impl Stream {
 
     /// Wraps a socket on which a TLS `session` is already established, or a plain one with `None`.
     pub fn resume(socket: TcpStream, session: Option<Session>) -> Stream {
-        Stream { transport: Transport::new(socket, session), replies: None, requests: None }
+        let transport = Transport::new(socket, session);
+        Stream { transport, replies: None, requests: None, congestion: None }
     }
 
     /// Gives access to the transport, for the handshakes of TLS and of a gateway.
@@ -80,11 +84,15 @@ impl Stream {
         writer: impl AsyncFnOnce(&mut StreamWriter<'_>),
         watchdog: impl Future<Output = ()>,
     ) {
-        let Stream { transport, replies, requests } = self;
+        let Stream { transport, replies, requests, congestion } = self;
         let running = transport.run(
             task,
-            async |transport| reader(&mut Stream { transport, replies, requests: None }).await,
-            async |transport| writer(&mut Stream { transport, replies: None, requests }).await,
+            async |transport| {
+                reader(&mut Stream { transport, replies, requests: None, congestion: None }).await
+            },
+            async |transport| {
+                writer(&mut Stream { transport, replies: None, requests, congestion }).await
+            },
             watchdog,
         );
         running.await;

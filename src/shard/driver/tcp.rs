@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
+use super::congestion::{Algorithm, CongestionChoice, SenderState};
 use super::socket::with_socket;
 use crate::config::access::CongestionControl;
 use crate::pacing::TcpRoundTrip;
@@ -50,6 +51,11 @@ pub(super) async fn await_room_in_send_buffer(fd: RawFd) {
 }
 
 fn is_send_buffer_full(fd: RawFd) -> bool {
+    send_buffer(fd).is_some_and(|(capacity, queued)| queued >= capacity)
+}
+
+/// The capacity of the send buffer and the part that is in use, both with the kernel's overhead.
+fn send_buffer(fd: RawFd) -> Option<(u64, u64)> {
     let mut info = [0_u32; 9];
     let at = info.as_mut_ptr().cast();
     let mut len = size_of_val(&info) as libc::socklen_t;
@@ -57,7 +63,7 @@ fn is_send_buffer_full(fd: RawFd) -> bool {
     let code =
         unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_MEMINFO, at, &raw mut len) };
     let [_, _, _, capacity, _, queued, ..] = info;
-    code == 0 && queued >= capacity
+    (code == 0).then_some((capacity.into(), queued.into()))
 }
 
 fn is_far(fd: RawFd) -> bool {
@@ -87,6 +93,16 @@ impl TcpInfo {
         self.0[at..].first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
     }
 
+    fn retransmitted_packets(&self) -> u64 {
+        self.u32_at(100)
+    }
+
+    fn bytes_in_flight(&self) -> u64 {
+        let segment_size = self.u32_at(16);
+        let unacked_segments = self.u32_at(24);
+        unacked_segments * segment_size
+    }
+
     fn round_trip(&self) -> TcpRoundTrip {
         let as_sender = self.u32_at(68);
         let as_receiver = self.u32_at(92);
@@ -96,7 +112,8 @@ impl TcpInfo {
         let micros = if mostly_receives { as_sender.min(as_receiver) } else { as_sender };
         let smoothed = Duration::from_micros(micros);
         // The least round trip is `u32::MAX` until the first ack.
-        TcpRoundTrip { smoothed, minimum: Duration::from_micros(self.u32_at(148)).min(smoothed) }
+        let minimum = Duration::from_micros(self.u32_at(148)).min(smoothed);
+        TcpRoundTrip { smoothed, minimum }
     }
 }
 
@@ -116,8 +133,6 @@ pub(super) struct TcpProgress {
 
 pub(super) fn progress(fd: RawFd) -> Option<TcpProgress> {
     let info = TcpInfo::of(fd)?;
-    let segment_size = info.u32_at(16);
-    let unacked_segments = info.u32_at(24);
     let unsent = info.u32_at(144);
     let acked = info.u64_at(120);
     Some(TcpProgress {
@@ -125,7 +140,7 @@ pub(super) fn progress(fd: RawFd) -> Option<TcpProgress> {
         sent: info.u64_at(200).max(acked),
         received: info.u64_at(128),
         acked,
-        unacked: unacked_segments * segment_size + unsent,
+        unacked: info.bytes_in_flight() + unsent,
         millis_since_ack: info.u32_at(56),
         millis_since_data: info.u32_at(52),
     })
@@ -138,13 +153,17 @@ pub(super) fn round_trip(fd: RawFd) -> Option<TcpRoundTrip> {
 /// The counters since the socket was opened.
 pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
     let info = TcpInfo::of(fd)?;
+    let in_flight = info.bytes_in_flight();
     Some(TcpCounters {
         round_trip: info.round_trip().minimum,
-        retransmitted_packets: info.u32_at(100),
+        retransmitted_packets: info.retransmitted_packets(),
         out_of_order_packets: info.u32_at(224),
         sending_micros: info.u64_at(168),
         peer_window_full_micros: info.u64_at(176),
         send_buffer_full_micros: info.u64_at(184),
+        // Autotuning keeps the buffer at twice the congestion window, unless it is at its limit.
+        is_send_buffer_in_flight: in_flight > 0
+            && send_buffer(fd).is_some_and(|(capacity, _)| in_flight > capacity * 3 / 5),
     })
 }
 
@@ -161,14 +180,46 @@ pub(super) fn check_congestion_control(wanted: &CongestionControl) -> Result<(),
     })
 }
 
-/// For a socket that has just connected, whose handshake has measured the path.
-pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) {
-    let name = match wanted {
-        CongestionControl::Named(name) => name.as_str(),
-        CongestionControl::Auto if is_far(fd) => "bbr",
-        CongestionControl::Auto | CongestionControl::System => return,
+/// For a socket that has just connected, whose handshake has measured the path. Returns a choice if
+/// the algorithm may follow the socket's traffic.
+pub(super) fn select_congestion_control(
+    fd: RawFd,
+    wanted: &CongestionControl,
+) -> Option<CongestionChoice> {
+    match wanted {
+        CongestionControl::Named(name) => set_algorithm(fd, name),
+        CongestionControl::Auto if is_far(fd) => {
+            set_algorithm(fd, "cubic");
+            return Some(CongestionChoice::default());
+        }
+        CongestionControl::Auto | CongestionControl::System => {}
+    }
+    None
+}
+
+/// For a gateway's socket. It carries several replies at a time, so none waits for BBR's pacing.
+pub(super) fn select_bbr_if_far(fd: RawFd) {
+    if is_far(fd) {
+        set_algorithm(fd, "bbr");
+    }
+}
+
+/// Changes the algorithm if another one suits the write of `bytes` that follows.
+pub(super) fn adapt_congestion_control(fd: RawFd, choice: &mut CongestionChoice, bytes: u64) {
+    let Some(info) = TcpInfo::of(fd) else { return };
+    let state = SenderState {
+        round_trip: info.round_trip(),
+        retransmitted_packets: info.retransmitted_packets(),
     };
-    // After a failure the system's choice stays.
+    match choice.handle_write(bytes, state) {
+        Some(Algorithm::Cubic) => set_algorithm(fd, "cubic"),
+        Some(Algorithm::Bbr) => set_algorithm(fd, "bbr"),
+        None => {}
+    }
+}
+
+/// If the kernel refuses the algorithm, the present one stays.
+fn set_algorithm(fd: RawFd, name: &str) {
     _ = with_socket(fd, |it| it.set_tcp_congestion(name.as_bytes()));
 }
 

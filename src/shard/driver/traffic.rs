@@ -15,7 +15,7 @@ use monoio::io::{AsyncReadRent, AsyncWriteRent};
 use super::conn::{ConnState, SocketHandle};
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
-use super::stream::Stream;
+use super::stream::{Stream, StreamWriter};
 use super::{duplex, tcp};
 use crate::iggy_wire::Verify;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
@@ -121,19 +121,19 @@ async fn read_and_verify_poll_body(
     Ok((body, scanned))
 }
 
-async fn write_all(
-    shared: &Rc<ConnState>,
-    socket: &SocketHandle,
-    stream: &mut impl AsyncWriteRent,
-) {
+async fn write_all(shared: &Rc<ConnState>, socket: &SocketHandle, stream: &mut StreamWriter<'_>) {
     let SocketHandle { id, task, unsent_frames: unsent, .. } = socket;
     let mut batch = WriteBatch::default();
     while !task.is_ending() {
+        let is_new = batch.is_empty();
         batch.fill_from(&mut unsent.borrow_mut());
         if batch.is_empty() {
             batch = WriteBatch::default();
             duplex::until(|| !unsent.borrow().is_empty() || task.is_ending()).await;
             continue;
+        }
+        if is_new && let Some((fd, choice)) = task.fd().zip(stream.congestion.as_mut()) {
+            tcp::adapt_congestion_control(fd, choice, batch.unwritten_bytes() as u64);
         }
         shared.with_client(|client, now| {
             batch.numbers().for_each(|number| client.handle_written(now, *id, number, false));

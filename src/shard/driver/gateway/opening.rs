@@ -16,7 +16,6 @@ use socket2::TcpKeepalive;
 
 use super::connection::Connection;
 use super::{Accepted, STALL};
-use crate::config::access::CongestionControl;
 use crate::config::same_address;
 use crate::gateway::codec::Format;
 use crate::gateway::counters::ResetCause;
@@ -315,7 +314,7 @@ fn unreachable(node: &str, why: &str) -> Failure {
 /// to the kernel's autotuning, because older kernels keep a small window if its size is set on an
 /// established connection.
 fn prepare(fd: RawFd, can_enlarge_send_buffer: bool) -> io::Result<()> {
-    tcp::select_congestion_control(fd, &CongestionControl::Auto);
+    tcp::select_bbr_if_far(fd);
     if can_enlarge_send_buffer {
         tcp::enlarge_send_buffer(fd);
     }

@@ -33,6 +33,9 @@ pub(crate) struct TcpCounters {
     pub sending_micros: u64,
     pub peer_window_full_micros: u64,
     pub send_buffer_full_micros: u64,
+    /// Whether most of the send buffer holds bytes that are in flight. The kernel counts the buffer
+    /// as full only if a writer blocks on it, which ours does not on a long path.
+    pub is_send_buffer_in_flight: bool,
 }
 
 impl TcpCounters {
@@ -44,7 +47,11 @@ impl TcpCounters {
             out_of_order_packets: growth(|it| it.out_of_order_packets),
             sending_micros: growth(|it| it.sending_micros),
             peer_window_full_micros: growth(|it| it.peer_window_full_micros),
-            send_buffer_full_micros: growth(|it| it.send_buffer_full_micros),
+            send_buffer_full_micros: match self.is_send_buffer_in_flight {
+                true => growth(|it| it.sending_micros),
+                false => growth(|it| it.send_buffer_full_micros),
+            },
+            is_send_buffer_in_flight: false,
         }
     }
 }
@@ -239,6 +246,13 @@ mod tests {
                 Bottleneck::ReceiveWindow,
             ),
             (sending(TcpCounters { send_buffer_full_micros: 60, ..far }), Bottleneck::SendBuffer),
+            (
+                sending(
+                    TcpCounters { is_send_buffer_in_flight: true, ..far }
+                        .since(TcpCounters::default()),
+                ),
+                Bottleneck::SendBuffer,
+            ),
             (sending(lossy), Bottleneck::LossToDestination),
             (
                 BottleneckSample { feed_counts_by_wait_cause: [0, 0, 0, 1], ..reading(far) },

@@ -814,11 +814,10 @@ fn plan_poll(
 }
 
 /// The number of bytes to poll for. It grows with the delay to upstream. It is also at least a
-/// quarter of the size of a send, because a feed holds at most [`PARTS_MOST`] replies, which must
-/// fill both the send in flight and the next one.
+/// quarter of the size of a send, so that a few polls fill the next one.
 fn target_poll_bytes(parts: &MirrorFeedComponents) -> u64 {
     let most = u64::from(parts.config.plan.max_batch_bytes);
-    let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);
+    let part = parts.rtt.send_size.bytes().min(most) / 4;
     parts.rtt.poll_size.bytes().max(part).min(most)
 }
 
