@@ -240,7 +240,8 @@ impl<'a> PartitionClient<'a> {
         let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
         let reply_bytes = reply.polled_bytes();
         let tcp_round_trip = link.latest_round_trip();
-        admitted.handle_reply(Delivery { reply_bytes, tcp_round_trip });
+        let connection = admitted.lane();
+        admitted.handle_reply(Delivery { reply_bytes, tcp_round_trip, connection });
         Ok(reply)
     }
 

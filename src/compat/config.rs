@@ -141,6 +141,7 @@ impl DeliveryPlan {
             max_batch_bytes: capture.max_batch_bytes,
             max_send_bytes: capture.max_batch_bytes,
             max_in_flight_batches: capture.max_in_flight_batches,
+            has_fixed_window: true,
             retry_interval: capture.retry_interval,
             max_retry_interval: capture.max_retry_interval,
             commit_failure_threshold: capture.commit_failure_threshold,

@@ -47,7 +47,7 @@ pub(crate) struct MaxConnections(pub usize);
 
 impl Default for MaxConnections {
     fn default() -> MaxConnections {
-        MaxConnections(32)
+        MaxConnections(64)
     }
 }
 

@@ -170,6 +170,9 @@ pub(crate) struct DeliveryPlan {
     pub max_send_bytes: u32,
     /// Batches that may have a send outstanding.
     pub max_in_flight_batches: u32,
+    /// Whether that number is a limit, because it or `max_batch_bytes` is not the default.
+    /// Otherwise the send window follows the free memory.
+    pub has_fixed_window: bool,
     /// The first wait after a failure; it doubles up to `max_retry_interval`.
     pub retry_interval: Duration,
     pub max_retry_interval: Duration,

@@ -24,6 +24,9 @@ const MIN_RECORD_CAPACITY: usize = 3 << 10;
 /// If a finished record's buffer is more than this many times its size, the record is copied into a
 /// smaller buffer.
 const MAX_CAPACITY_TO_SIZE_RATIO: usize = 4;
+/// A batch for hundreds of partitions may grow until its records have this mean size. The headers
+/// and the spare capacity of smaller ones would take most of the memory.
+const EFFICIENT_RECORD_BYTES: usize = 4 << 10;
 
 /// The messages of one batch for one destination partition, in order.
 #[derive(Debug)]
@@ -128,6 +131,8 @@ pub struct Groups {
     bytes: usize,
     messages: u64,
     max_batch_bytes: usize,
+    /// The size up to which a batch of many records may grow.
+    max_grown_bytes: usize,
     /// Whether rows keep their order across destinations (`max_concurrent_destinations = 1`).
     keeps_global_order: bool,
     /// Spare buffers, sorted by size.
@@ -149,10 +154,16 @@ impl Groups {
             bytes: 0,
             messages: 0,
             max_batch_bytes,
+            max_grown_bytes: max_batch_bytes,
             keeps_global_order: ordered,
             spare_buffers: Vec::new(),
             spare_buffer_bytes: 0,
         }
+    }
+
+    /// Lets a batch with many records exceed `max_batch_bytes`, up to this size.
+    pub(crate) fn growing_to(self, max_grown_bytes: usize) -> Groups {
+        Groups { max_grown_bytes, ..self }
     }
 
     /// Adds a message to the record for its destination and partition. `most_record` is the size of
@@ -288,7 +299,12 @@ impl Groups {
 
     /// Whether the batch is full.
     pub fn is_full(&self) -> bool {
-        self.bytes >= self.max_batch_bytes
+        self.bytes >= self.max_batch_bytes && self.bytes >= self.grown_bytes()
+    }
+
+    /// The size that a batch with the present number of records should reach.
+    fn grown_bytes(&self) -> usize {
+        (self.open_records.len() * EFFICIENT_RECORD_BYTES).min(self.max_grown_bytes)
     }
 
     /// Closes the batch and begins the next. Returns its message groups, with those of each
@@ -296,9 +312,12 @@ impl Groups {
     pub(crate) fn close_batch(&mut self) -> Vec<MessageGroup> {
         let mut groups = std::mem::take(&mut self.closed_message_groups);
         groups.reserve(self.open_records.len());
+        // The records of a grown batch wait long for their sends, so their memory matters.
+        let ratio =
+            if self.grown_bytes() > self.max_batch_bytes { 1 } else { MAX_CAPACITY_TO_SIZE_RATIO };
         let next = Vec::with_capacity(self.open_records.len());
         for open in std::mem::replace(&mut self.open_records, next) {
-            groups.extend(self.finish_record(open));
+            groups.extend(self.finish_record(open, ratio));
         }
         self.record_index_by_partition.clear();
         self.current_record_index = 0;
@@ -371,7 +390,7 @@ impl Groups {
             builder: std::mem::replace(&mut open.builder, fresh),
             partition_requests: std::mem::take(&mut open.partition_requests),
         };
-        let group = self.finish_record(full);
+        let group = self.finish_record(full, MAX_CAPACITY_TO_SIZE_RATIO);
         self.closed_message_groups.extend(group);
         &mut self.open_records[self.current_record_index]
     }
@@ -389,7 +408,7 @@ impl Groups {
     /// would fragment memory.
     fn new_record(&mut self, dest: DestId) -> BatchBuilder {
         let mut bytes = self.last_record_mut(dest).record_len;
-        if self.preallocated_bytes + bytes > 2 * self.max_batch_bytes {
+        if self.preallocated_bytes + bytes > 2 * self.max_batch_bytes.max(self.grown_bytes()) {
             bytes = 0;
         }
         self.preallocated_bytes += bytes;
@@ -404,14 +423,14 @@ impl Groups {
         BatchBuilder::in_buffer(room)
     }
 
-    fn finish_record(&mut self, open: OpenRecord) -> Option<MessageGroup> {
+    fn finish_record(&mut self, open: OpenRecord, max_ratio: usize) -> Option<MessageGroup> {
         if open.builder.is_empty() {
             self.recycle(open.builder.into_buffer());
             return None;
         }
         let mut batch = open.builder;
         self.last_record_mut(open.dest).record_len = batch.record_len();
-        if batch.capacity() / MAX_CAPACITY_TO_SIZE_RATIO > batch.record_len() {
+        if batch.capacity() / max_ratio > batch.record_len() {
             let (exact, old) = batch.compact();
             batch = exact;
             self.recycle(old);
@@ -628,6 +647,20 @@ mod tests {
         write(&mut groups, B, P0, 1, &[0; 590 << 10]);
         write(&mut groups, A, P0, 1, &[0; 5_000]);
         assert_eq!(groups.room(), before, "nothing had to grow");
+    }
+
+    #[test]
+    fn a_batch_for_many_partitions_grows_up_to_its_limit() {
+        for (partitions, expected_kib) in [(8, 64), (32, 128), (100, 256)] {
+            let mut groups = Groups::new(64 << 10, false).growing_to(256 << 10);
+            for partition in (0..partitions).cycle() {
+                write(&mut groups, A, KeyChoice::Partition(partition), 1, &[0; 100]);
+                if groups.is_full() {
+                    break;
+                }
+            }
+            assert_eq!(groups.bytes() >> 10, expected_kib, "{partitions} partitions");
+        }
     }
 
     #[test]

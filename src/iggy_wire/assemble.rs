@@ -147,6 +147,11 @@ impl BatchBuilder {
         }
     }
 
+    /// The bytes that the messages add to another batch.
+    pub(crate) fn frames_len(&self) -> usize {
+        self.message_frames.len()
+    }
+
     /// The capacity of the buffer.
     pub fn capacity(&self) -> usize {
         self.message_frames.capacity()
@@ -244,6 +249,11 @@ impl BatchBuilder {
         self.count = count;
         self.message_frames.extend_from_slice(&other.message_frames);
         true
+    }
+
+    /// Makes room for a record of `record_len` bytes, and for no more.
+    pub(crate) fn reserve(&mut self, record_len: usize) {
+        self.message_frames.reserve_exact(record_len.saturating_sub(self.record_len()));
     }
 
     /// Copies the batch into a buffer of exactly its size. Also returns the old buffer, for reuse.

@@ -27,7 +27,7 @@ use crate::status::reason::Reason;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::template::AdviceTemplate;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// The largest input that a source may request at once: one message that fills an Iggy frame.
 pub(crate) const MAX_INPUT: u64 = 64 * 1024 * 1024 + 64 * 1024;
@@ -97,7 +97,7 @@ pub(crate) trait Source: Any + Send {
 
     /// Chooses [`Input::wanted`], given that `room` bytes of memory are free. This is called only
     /// with [`Input::reads_side_by_side`], and then before each credit.
-    fn plan_read(&mut self, _now: Millis, _room: u64) {}
+    fn plan_read(&mut self, _now: Now, _room: u64) {}
 
     /// Takes the result of an operation that was requested through `cx`.
     fn handle_event(
@@ -215,8 +215,8 @@ pub(crate) struct Unsealed {
 /// Input that is not in a batch yet. It counts against the shard's buffer budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Input {
-    /// The source reads only on a credit. One that does not is blocked while the bytes of
-    /// `max_in_flight_batches` full batches are pending.
+    /// The source reads only on a credit. One that does not is blocked while the pending bytes
+    /// fill the send window.
     pub uses_credits: bool,
     /// Credits are granted however many batches are in flight. The send window limits what a crash
     /// repeats, which is nothing for a source without a position.

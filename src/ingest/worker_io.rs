@@ -9,6 +9,7 @@ use super::iggy_routed::io::{LinkAnswer, LinkRequest};
 use super::mqtt::io::{ConnectionId, MqttEvent, MqttRequest};
 use super::plugin::io::{PluginAnswer, PluginCall, Session};
 use super::poller::io::{Answer, Query};
+use crate::pacing::Delivery;
 
 /// From a source to its worker.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(crate) enum WorkerRequest {
 pub(crate) enum WorkerEvent {
     Poller(Answer),
     /// The ticket of a call, and its answer.
-    Link(u64, Box<LinkAnswer>),
+    Link(u64, Box<(LinkAnswer, Delivery)>),
     File(FileEvent),
     Http(RequestId, HttpEvent),
     Mqtt(ConnectionId, MqttEvent),

@@ -5,7 +5,7 @@
 //!           admits requests ◀─────Grant─────── computes the budget
 //! ```
 //!
-//! A program with one thread, such as `tidegate verify`, connects the two directly. Sizes and rates
+//! A reader that is alone on its path connects the two directly, in `lanes`. Sizes and rates
 //! are counted in Iggy's frames, so a gateway that compresses them only makes the path appear
 //! faster. Times of the type `f64` are in seconds. A constant that names no source is fixed by a
 //! test in `model`.
@@ -13,12 +13,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::connections::ConnectionCount;
+use super::connections::{BusyPeriod, ConnectionCount};
 use super::sample::TransferReport;
 use super::shares::ShardShares;
 use super::{
-    Direction, Grant, MIN_RATE_PERIOD, MIN_REQUEST_BYTES, POLLS_PER_CONNECTION,
-    RARE_PROBE_INTERVAL, REQUESTS_PER_BUDGET,
+    Direction, Grant, MIN_RATE_PERIOD, MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, REQUESTS_PER_BUDGET,
 };
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
@@ -45,6 +44,8 @@ const SHORT_PATH_ROUND_TRIP: f64 = 0.05;
 const UNSATURATED_FLOOR_BYTES: u64 = 256 << 10;
 /// The round trip is measured again after this time, as in BBR (`MinRTTFilterLen`).
 const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
+/// The same for a round trip near TCP's minimum, where a drain will probably find nothing new.
+const MINIMAL_ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(30);
 /// Requests must have been held back for this long before a long path counts as saturated or is
 /// drained. A burst of live traffic is over by then, and both measures would only prolong it.
 const MIN_BACKLOG_DURATION: Duration = Duration::from_millis(1500);
@@ -154,6 +155,8 @@ pub(crate) struct PathController {
     round_trip: RoundTrip,
     shares: ShardShares,
     connections: ConnectionCount,
+    /// The start of the current [`BusyPeriod`], and the bytes that have been delivered in it.
+    busy_period: (Millis, u64),
     /// The latest period in which requests were held back without a break.
     held_back: Range<Millis>,
     /// Until this time requests count as waiting for the link or for the server.
@@ -172,6 +175,7 @@ impl PathController {
             round_trip: RoundTrip::default(),
             shares: ShardShares::new(shards),
             connections: ConnectionCount::default(),
+            busy_period: (Millis(0), 0),
             held_back: Millis(0)..Millis(0),
             saturated_until: Millis(0),
             link_saturated_until: Millis(0),
@@ -229,7 +233,7 @@ impl PathController {
     pub fn grant(&self, now: Millis, shard: u16) -> Grant {
         let budget = self.usable_budget(now);
         let divisor = self.shares.budget_divisor(now, shard);
-        let connections = self.connections.total();
+        let connections = self.connections.total(self.budget(now));
         // On a full link, requests begin at the rate of the link. On a free one they begin faster,
         // so that the rate can grow.
         let stagger_round_trips = 1.0 + (FULL_LINK_GAIN - 1.0) * self.link_load;
@@ -281,8 +285,7 @@ impl PathController {
             self.rate.age(now, secs(latency), period);
         }
         self.rate.add(self.shares.bytes_per_second(now));
-        let may_grow = self.round_trip.if_long().is_some() && now >= self.link_saturated_until;
-        self.connections.handle_budget(self.budget(now), self.rate.get(), may_grow);
+        self.busy_period.1 += report.latency.bytes;
         if !is_held_back {
             return;
         }
@@ -295,9 +298,8 @@ impl PathController {
             self.link_saturated_until = valid_until;
         }
         let rate = self.rate.get();
-        let is_tcp_slow = is_slow && now >= self.link_saturated_until;
-        self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
         let is_burst = self.extend_held_back(now, latency) < MIN_BACKLOG_DURATION;
+        self.measure_connections(now, is_burst);
         if is_burst && self.round_trip.if_long().is_some() {
             return;
         }
@@ -315,6 +317,22 @@ impl PathController {
         }
         let lifetime = self.round_trip_lifetime(report);
         self.round_trip.drain_if_outdated(now, lifetime, rate, now + secs(wait));
+    }
+
+    /// Ends the current [`BusyPeriod`] if it is long enough. A pause or a drain spoils it.
+    fn measure_connections(&mut self, now: Millis, is_burst: bool) {
+        let (began_at, bytes) = self.busy_period;
+        if began_at >= self.held_back.start && self.round_trip.drain.is_none() {
+            if is_burst || now.since(began_at) < self.rate_period(now) {
+                return;
+            }
+            self.connections.handle_period(BusyPeriod {
+                bytes_per_second: bytes as f64 / now.since(began_at).as_secs_f64(),
+                open_connections: self.shares.open_connections(now),
+                has_queue: now < self.link_saturated_until,
+            });
+        }
+        self.busy_period = (now, 0);
     }
 
     /// Records that requests with this `latency` were held back. Returns for how long that has gone
@@ -335,7 +353,7 @@ impl PathController {
         let is_minimal =
             report.tcp_min_round_trip.bytes > 0 && excess < FULL_QUEUE_ROUND_TRIPS / 2.0;
         match self.direction {
-            Direction::Read if is_minimal => RARE_PROBE_INTERVAL,
+            Direction::Read if is_minimal => MINIMAL_ROUND_TRIP_LIFETIME,
             _ => ROUND_TRIP_LIFETIME,
         }
     }

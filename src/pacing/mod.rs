@@ -12,11 +12,12 @@
 //!   The budget of polls has up to 64 KiB added, because a partly received reply counts in full.
 //!
 //! The shards that have a backlog share the budget equally, and spread the starts of their requests
-//! over one or two round trips. `connections` chooses how many carry a backlog.
+//! over one or two round trips. `connections` calculates how many carry a backlog.
 
 mod connections;
 mod controller;
 mod feed_queue;
+mod lanes;
 #[cfg(test)]
 mod model;
 mod sample;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::controller::PathController;
+pub(crate) use self::lanes::PacedLanes;
 pub(crate) use self::sample::{Delivery, TransferReport};
 pub(crate) use self::window::{InFlightWindow, PacedTransfer};
 
@@ -45,9 +47,6 @@ const REQUESTS_PER_BUDGET: usize = 8;
 /// The highest rate is remembered for between one and two periods of this length, or of twice the
 /// requests' target latency if that is longer. A busy shard reports at least once in this time.
 const MIN_RATE_PERIOD: Duration = Duration::from_secs(1);
-/// A measurement that costs throughput and will probably find nothing new is repeated only after
-/// this time. Examples are a trial of more connections after a failed one, and most drains.
-const RARE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which way the messages travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

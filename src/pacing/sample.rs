@@ -9,6 +9,8 @@ pub(crate) struct Delivery {
     /// The size of a poll's reply, which may differ from the size that was expected.
     pub reply_bytes: Option<u64>,
     pub tcp_round_trip: Option<TcpRoundTrip>,
+    /// Identifies the connection that has carried the request, among those of its shard.
+    pub connection: usize,
 }
 
 /// A mean in which each request counts by its size, so that many small requests do not hide what
@@ -45,6 +47,8 @@ pub(crate) struct TransferReport {
     pub(super) drained_latency: Option<(u32, f64)>,
     /// The most requests among which the shard has divided its share.
     pub(super) request_slots: u64,
+    /// The number of connections that have lately carried a bulk request.
+    pub(super) open_connections: usize,
     /// Whether the shard was using up its share when one of these requests began.
     pub(super) was_limited_by_budget: bool,
     /// The number of the latest permit that the shard has finished with.

@@ -17,6 +17,7 @@ struct ShardDemand {
     /// The rate counts until the successors of the reported requests should have ended.
     rate_valid_until: Millis,
     request_slots: u64,
+    open_connections: usize,
     /// Until this time the shard counts as using the path, whether or not the budget limits it.
     busy_until: Millis,
     active_until: Millis,
@@ -52,6 +53,7 @@ impl ShardShares {
             demand.bytes_per_second = report.bytes_per_second();
             demand.rate_valid_until = now + Duration::from_secs_f64(report.latency.get());
             demand.request_slots = report.request_slots;
+            demand.open_connections = report.open_connections;
             demand.busy_until = now + patience;
         }
         if report.was_limited_by_budget || report.wants_permit {
@@ -77,6 +79,11 @@ impl ShardShares {
         self.active(now).map(|shard| shard.request_slots).sum()
     }
 
+    /// The number of connections that carry the backlogs of all shards.
+    pub fn open_connections(&self, now: Millis) -> usize {
+        self.busy(now).map(|shard| shard.open_connections).sum()
+    }
+
     /// Returns the number of equal parts of the budget, of which `shard` gets one. An inactive
     /// shard gets the part that it would have if all shards were active.
     pub fn budget_divisor(&self, now: Millis, shard: u16) -> usize {
@@ -91,7 +98,7 @@ impl ShardShares {
     /// by the budget.
     pub fn connection_divisor(&self, now: Millis, shard: u16) -> usize {
         let parts = self.budget_divisor(now, shard);
-        match self.shards.iter().filter(|shard| shard.busy_until > now).count() {
+        match self.busy(now).count() {
             0 => parts,
             busy => parts.min(busy),
         }
@@ -123,6 +130,10 @@ impl ShardShares {
     /// Whether `budget` is too small for one request on each active shard.
     pub fn must_take_turns(&self, now: Millis, budget: u64) -> bool {
         self.active(now).count() > max_shares(budget)
+    }
+
+    fn busy(&self, now: Millis) -> impl Iterator<Item = &ShardDemand> {
+        self.shards.iter().filter(move |shard| shard.busy_until > now)
     }
 
     fn active(&self, now: Millis) -> impl Iterator<Item = &ShardDemand> {

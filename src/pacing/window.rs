@@ -55,6 +55,8 @@ pub(crate) struct InFlightWindow {
     recent_bulk_feeds: VecDeque<FeedId>,
     /// The number of different feeds in `recent_bulk_feeds`.
     distinct_bulk_feed_count: usize,
+    /// For each connection in use, when it has last finished a bulk request.
+    used_connections: BTreeMap<usize, Millis>,
     /// The number of requests among which the grant was last divided.
     request_slots: u64,
     waiting_feeds: FeedQueue,
@@ -218,6 +220,9 @@ impl InFlightWindow {
             report.tcp_round_trip.add(round_trip.smoothed.as_secs_f64(), bytes);
             report.tcp_min_round_trip.add(round_trip.minimum.as_secs_f64(), bytes);
         }
+        if is_bulk(bytes) {
+            self.used_connections.insert(delivery.connection, now.mono);
+        }
         if let Some(number) = request.drain_number {
             report.drained_latency = Some((number, latency));
         }
@@ -288,8 +293,12 @@ impl InFlightWindow {
         }
         self.reported_at = Some(now);
         let finished_permit = self.finished_permit;
+        let latency = Duration::from_secs_f64(self.report.latency.get());
+        let max_age = (self.grant.request_overdue_after / 2).max(2 * latency);
+        self.used_connections.retain(|_, at| now.since(*at) <= max_age);
+        let open_connections = self.used_connections.len();
         let measured = std::mem::take(&mut self.report);
-        Some(TransferReport { finished_permit, wants_permit, ..measured })
+        Some(TransferReport { finished_permit, wants_permit, open_connections, ..measured })
     }
 
     /// A report is due twice in each request's lifetime if the budget may have to change soon. On a
@@ -360,7 +369,7 @@ mod tests {
             let mut window = window_of(100_000);
             begin(&mut window, 1, 100_000);
             assert!(!is_awaited || !window.admit_or_enqueue(FeedId(1), 100));
-            let short = Delivery { reply_bytes: Some(272), tcp_round_trip: None };
+            let short = Delivery { reply_bytes: Some(272), ..Delivery::default() };
             window.end_request(at(1_000), 1, Some(short));
             assert_eq!(window.report.bytes_per_second().round(), counted);
         }

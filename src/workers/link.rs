@@ -1,6 +1,8 @@
-//! The worker thread of a routed mirror. It holds the connection to the upstream Iggy cluster and
+//! The worker thread of a routed mirror. It holds the connections to the upstream Iggy cluster and
 //! performs the requests that the source asks for. The source in `ingest::iggy_routed` makes all
 //! decisions.
+
+mod lanes;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,12 +14,14 @@ use futures_util::StreamExt;
 use futures_util::future::{self, Either};
 use futures_util::stream::{self, FuturesUnordered};
 
+use self::lanes::Lanes;
 use super::Port;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, ServerError};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest, MAX_CALLS};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::pacing::Delivery;
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -71,8 +75,9 @@ pub(super) fn start(
                 let link = SharedLink::new(from, Resolver::new(resolver)?, None);
                 let listener = Listener::new(signal)?;
                 let _ = started.send(Ok(()));
-                serve(&link, listener, &jobs, &port).await;
-                link.close().await;
+                let lanes = Lanes::default();
+                serve(&link, &lanes, listener, &jobs, &port).await;
+                future::join(link.close(), lanes.close_all()).await;
                 Ok(())
             })
         });
@@ -88,7 +93,13 @@ pub(super) fn start(
 }
 
 /// Performs the calls side by side, until the handle is dropped.
-async fn serve(link: &SharedLink, listener: Listener, jobs: &Inbox<LinkJob>, port: &Port) {
+async fn serve(
+    link: &SharedLink,
+    lanes: &Lanes,
+    listener: Listener,
+    jobs: &Inbox<LinkJob>,
+    port: &Port,
+) {
     link.skip_oversize_replies(MAX_SKIPPED_BYTES);
     // A stream keeps the read of the bell in flight while calls end.
     let hear = async |mut listener: Listener| listener.heard().await.then_some(((), listener));
@@ -96,20 +107,32 @@ async fn serve(link: &SharedLink, listener: Listener, jobs: &Inbox<LinkJob>, por
     let mut calls = FuturesUnordered::new();
     let mut open_tickets = BTreeSet::new();
     let mut unsent = Vec::new();
+    // Only a call on the first connection moves it to a preferred node.
+    let mut may_have_to_move = false;
     loop {
         jobs.clear_bell();
         while let Some(job) = jobs.take() {
             match job {
-                Some(LinkRequest::Call { ticket, call, limit }) => {
+                Some(LinkRequest::Call { ticket, call, limit, spare_lanes }) => {
                     open_tickets.insert(ticket);
-                    calls.push(async move { (ticket, perform(link, &call, limit).await) });
+                    let spare_lanes =
+                        if std::mem::take(&mut may_have_to_move) { 0 } else { spare_lanes };
+                    calls.push(async move {
+                        let over_lane = lanes.poll(link, spare_lanes, &call, limit).await;
+                        match over_lane {
+                            Some(reply) => (ticket, reply),
+                            None => (ticket, perform(link, &call, limit).await),
+                        }
+                    });
                 }
-                Some(LinkRequest::Prefer(nodes)) => link.prefer(nodes),
+                Some(LinkRequest::Prefer(nodes)) => {
+                    link.prefer(nodes);
+                    may_have_to_move = true;
+                }
                 Some(LinkRequest::Close) => {
                     calls.clear();
-                    link.close().await;
-                    let lost = |ticket| event(ticket, failed(CallError::Failed(Failure::Lost)));
-                    unsent.extend(std::mem::take(&mut open_tickets).into_iter().map(lost));
+                    future::join(link.close(), lanes.close_all()).await;
+                    unsent.extend(std::mem::take(&mut open_tickets).into_iter().map(lost_event));
                 }
                 None => return,
             }
@@ -136,14 +159,14 @@ async fn serve(link: &SharedLink, listener: Listener, jobs: &Inbox<LinkJob>, por
     }
 }
 
-async fn perform(link: &SharedLink, call: &Call, limit: u32) -> LinkAnswer {
+async fn perform(link: &SharedLink, call: &Call, limit: u32) -> (LinkAnswer, Delivery) {
     let connection = link.dial_count();
     let answer = match call {
         // Only the offset of its message is kept.
         Call::FirstSince { .. } => link.call(call).await,
         _ => link.call_within(call, limit).await,
     };
-    match answer {
+    let answer = match answer {
         Ok(Answer::Offset(offset)) => LinkAnswer::Offset(offset),
         Ok(Answer::StreamTotals(summary)) => LinkAnswer::Summary(summary),
         Ok(answer) => match answer.into_reply() {
@@ -153,11 +176,16 @@ async fn perform(link: &SharedLink, call: &Call, limit: u32) -> LinkAnswer {
             other => LinkAnswer::Reply(other),
         },
         Err(error) => failed(error),
-    }
+    };
+    (answer, Delivery { tcp_round_trip: link.latest_round_trip(), ..Delivery::default() })
 }
 
-fn event(ticket: u64, answer: LinkAnswer) -> WorkerEvent {
+fn event(ticket: u64, answer: (LinkAnswer, Delivery)) -> WorkerEvent {
     WorkerEvent::Link(ticket, Box::new(answer))
+}
+
+fn lost_event(ticket: u64) -> WorkerEvent {
+    event(ticket, (failed(CallError::Failed(Failure::Lost)), Delivery::default()))
 }
 
 pub(crate) fn failed(error: CallError) -> LinkAnswer {

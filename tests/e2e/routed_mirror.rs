@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tidegate::batch::TopicName;
 use tidegate::iggy_wire::record::encode_header;
-use tidegate::loopback::{Crash, Message};
+use tidegate::loopback::{Crash, Fault, Message, Scope, Times};
 
 use crate::support::stage::limit;
 use crate::support::{ADMIN_TOKEN, Advice, Authority, Daemon, Home, Loopbacks, Pair, Versions};
@@ -373,4 +373,47 @@ fn a_new_topic_is_not_taken_for_a_copy_while_the_deleted_one_answers() {
     brokers.up.recreate_before_removal(&rig.topic.stream, &rig.topic.topic).expect("a topic");
     assert_eq!(source_with(&daemon, "history_changed")["status"], "Error");
     daemon.stop();
+}
+
+#[test]
+fn a_distant_backlog_is_read_over_several_connections_and_keeps_its_order() {
+    for (keys, expected) in [("", 4..=70), ("max_upstream_connections = 4", 4..=6)] {
+        let Some(brokers) = Loopbacks::start("a distant routed backlog") else { return };
+        let rig = Rig::new(&brokers.pair);
+        let messages = Vec::from_iter((0..20_000).map(|number| message(number, 500)));
+        messages.chunks(50).for_each(|batch| _ = rig.pair.up.append(&rig.topic, 0, batch));
+        let delay = Fault::Slow(Duration::from_millis(60));
+        brokers.up.fault(delay, Scope::any(), Times::UntilCleared);
+        let daemon = rig.start(&format!("{keys}\n{ROUTE}"));
+        let mut most = 0;
+        eventually(limit(), "the copy", || {
+            most = most.max(brokers.up.connections());
+            when(rig.copies("even", 0).len() + rig.copies("odd", 0).len() == messages.len())
+        });
+        daemon.stop();
+        let even = messages.iter().step_by(2).map(|it| it.id);
+        assert!(rig.copies("even", 0).iter().map(|it| it.id).eq(even));
+        assert!(expected.contains(&most), "{most} connections with {keys:?}");
+    }
+}
+
+#[test]
+fn the_send_window_follows_the_memory_unless_a_key_fixes_it() {
+    for (keys, expected_mib) in [("", 24..76), ("max_batch_bytes = '1MiB'", 4..12)] {
+        let Some(brokers) = Loopbacks::start("the send window") else { return };
+        let rig = Rig::new(&brokers.pair);
+        for number in 0..1000 {
+            rig.pair.up.append(&rig.topic, 0, &[message(number, 80_000)]);
+        }
+        let delay = Fault::Slow(Duration::from_millis(300));
+        brokers.down.fault(delay, Scope::any(), Times::UntilCleared);
+        let daemon = rig.start(&format!("{keys}\n{ROUTE}"));
+        let pending_mib = || {
+            let status = daemon.status()?;
+            Some(status["sources"][0]["routed"]["pending"]["bytes"].as_u64()? >> 20)
+        };
+        eventually(limit(), "a full window", || when(pending_mib()? >= expected_mib.start));
+        throughout(Duration::from_secs(1), "the limit", || pending_mib() < Some(expected_mib.end));
+        daemon.kill();
+    }
 }

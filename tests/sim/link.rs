@@ -10,6 +10,7 @@ use crate::iggy_wire::Reply;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
 use crate::ingest::worker_io::WorkerEvent;
+use crate::pacing::Delivery;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
 use crate::workers::link::failed;
 
@@ -70,7 +71,7 @@ impl LinkWorker {
 
     pub fn handle_request(&mut self, world: &mut World, wires: &mut Wires, request: LinkRequest) {
         match request {
-            LinkRequest::Call { ticket, call, limit } => {
+            LinkRequest::Call { ticket, call, limit, .. } => {
                 self.leave_unless_preferred();
                 self.unsent.push(OpenCall { ticket, call, limit, dials_before: self.dials });
             }
@@ -168,7 +169,7 @@ impl LinkWorker {
             },
             Err(error) => failed(error),
         };
-        let event = WorkerEvent::Link(call.ticket, Box::new(answer));
+        let event = WorkerEvent::Link(call.ticket, Box::new((answer, Delivery::default())));
         tell(world, self.shard, Input::Worker(self.feed, event));
     }
 }

@@ -21,6 +21,7 @@ use crate::config::{DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routi
 
 /// More batches than any buffer budget holds would be a typing error.
 const MAX_IN_FLIGHT_BATCHES: u32 = 4096;
+const USUAL_IN_FLIGHT_BATCHES: u32 = 8;
 const REQUIRE_DURABLE: [(&str, RequireDurable); 3] = [
     ("warn", RequireDurable::Warn),
     ("refuse", RequireDurable::Refuse),
@@ -85,13 +86,16 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         section.fail("commit_stop_grace", words(seen, expected, advice));
     }
     let batch_bytes = read_batch_bytes(section);
+    let batches =
+        section.count_or("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES, USUAL_IN_FLIGHT_BATCHES);
     // The fields that may return early come last, so that every key is checked.
     Some(DeliveryPlan {
         auto_create: section.boolean_or("auto_create", true),
         require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
         max_batch_bytes: batch_bytes.unwrap_or(1 << 20),
         max_send_bytes: batch_bytes.unwrap_or(LARGEST_ROUTED_SEND),
-        max_in_flight_batches: section.count_or("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES, 8),
+        max_in_flight_batches: batches,
+        has_fixed_window: batch_bytes.is_some() || batches != USUAL_IN_FLIGHT_BATCHES,
         retry_interval,
         max_retry_interval,
         commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),

@@ -143,13 +143,10 @@ fn read_options(
 ) -> MirrorOptions {
     let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
     let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
-    let key = "max_upstream_connections";
-    let connections = section.number(key, 4..=256).and_then(|it| u32::try_from(it).ok());
-    let connections = section.or(key, connections, MaxConnections::default().0 as u32);
     MirrorOptions {
         selection,
         follows_history,
-        max_upstream_connections: MaxConnections(connections as usize),
+        max_upstream_connections: read_max_connections(section),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(interval),
         standalone_consumers: read_standalone_consumers(section),
@@ -160,6 +157,12 @@ fn read_options(
         topic_lag_metrics: section.count("topic_lag_metrics", 10_000).map(|limit| limit as usize),
         start_time,
     }
+}
+
+pub(super) fn read_max_connections(section: &Section<'_>) -> MaxConnections {
+    let key = "max_upstream_connections";
+    let connections = section.number(key, 4..=256).and_then(|it| u32::try_from(it).ok());
+    MaxConnections(section.or(key, connections, MaxConnections::default().0 as u32) as usize)
 }
 
 fn read_standalone_consumers(section: &Section<'_>) -> Vec<ConsumerId> {

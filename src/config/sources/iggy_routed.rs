@@ -8,8 +8,11 @@ pub(crate) mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::iggy::{HISTORY_CHANGED, MISSING_UPSTREAM, OFFSET_EXPIRED, read_start, topics};
+use super::iggy::{
+    HISTORY_CHANGED, MISSING_UPSTREAM, OFFSET_EXPIRED, read_max_connections, read_start, topics,
+};
 use super::{SourcePlan, SourceTable, delivery, policy, read_cluster_key};
+use crate::config::MaxConnections;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, words};
 use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
@@ -23,7 +26,7 @@ use crate::config::{
 pub(crate) const KIND: &str = "iggy_routed";
 
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
-const MIRROR_KEYS: [(&[&str], &str); 13] = [
+const MIRROR_KEYS: [(&[&str], &str); 12] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
     (&["partitions"], "the number of the upstream partition is the partition key"),
     (&["state_interval"], "it saves its position after each acked batch"),
@@ -35,7 +38,6 @@ const MIRROR_KEYS: [(&[&str], &str); 13] = [
     (&["sync_permissions"], "its topics are no copies of upstream's"),
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
     (&["idle_interval"], "poll_interval sets how often it polls an idle partition"),
-    (&["max_upstream_connections"], "it reads over one connection"),
     (&["topic_lag_metrics"], "it reports only the lag of the whole source"),
 ];
 
@@ -59,6 +61,7 @@ pub(crate) struct RoutedMirrorPlan {
     pub discovery_interval: Duration,
     pub reset_grace: Duration,
     pub verify_checksums: bool,
+    pub max_upstream_connections: MaxConnections,
     pub on_offset_expired: OnOffsetExpired,
     pub on_history_changed: OnHistoryChanged,
     pub on_missing_upstream: OnMissingUpstream,
@@ -81,6 +84,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let discovery_interval = section.interval_or("discovery_interval", Duration::from_secs(5));
     let reset_grace = section.interval_or("reset_grace", Duration::from_secs(60));
     let verify_checksums = section.boolean_or("verify_checksums", true);
+    let max_upstream_connections = read_max_connections(section);
     let on_offset_expired = policy(section, "on_offset_expired", &OFFSET_EXPIRED);
     let on_history_changed = read_history_policy(section);
     let on_missing_upstream = policy(section, "on_missing_upstream", &MISSING_UPSTREAM);
@@ -102,6 +106,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         discovery_interval,
         reset_grace,
         verify_checksums,
+        max_upstream_connections,
         on_offset_expired,
         on_history_changed,
         on_missing_upstream,

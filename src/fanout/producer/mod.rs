@@ -19,6 +19,7 @@ mod tail_check;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod window;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,6 +40,7 @@ pub(crate) use self::snapshot::{DeliveryObstacle, DeliveryProblem};
 pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
 pub(crate) use self::topics::FOLLOWER_PATIENCE;
 use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
+use self::window::SendWindow;
 use super::admission::{Disposition, Reason, disposition};
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
@@ -73,6 +75,7 @@ pub struct Producer {
     pub(super) transform_buffers: TransformBuffers,
     /// The topics that the source used before this start, if a TRUNCATE may have to reach them.
     pub(super) earlier_topics: Vec<TopicName>,
+    send_window: SendWindow,
     acked_messages: u64,
     acked_bytes: u64,
 }
@@ -84,6 +87,8 @@ impl Producer {
         let mut destinations = Destinations::new(admission.max_destinations, routing.breaker);
         let concurrent = admission.max_concurrent_destinations as usize;
         let max_bytes = plan.max_batch_bytes as usize;
+        let max_grown_bytes =
+            if plan.has_fixed_window { max_bytes } else { plan.max_send_bytes as usize };
         let options = QueueOptions {
             concurrent,
             retry_first: plan.retry_interval,
@@ -95,7 +100,7 @@ impl Producer {
         Producer {
             router: Router::with_plan(plan.clone(), &mut destinations),
             destinations,
-            open_batch: Groups::new(max_bytes, concurrent == 1),
+            open_batch: Groups::new(max_bytes, concurrent == 1).growing_to(max_grown_bytes),
             queues: PartitionQueues::new(options),
             topic_lookups: TopicLookups::new(plan.clone()),
             acked_tails: AckedTails::default(),
@@ -105,6 +110,7 @@ impl Producer {
             refused_rows: RefusedRows::default(),
             transform_buffers: TransformBuffers::default(),
             earlier_topics: Vec::new(),
+            send_window: SendWindow::default(),
             acked_messages: 0,
             acked_bytes: 0,
             plan,
@@ -491,13 +497,31 @@ impl Producer {
         self.queues.ready_queue_count(most)
     }
 
-    /// The send window: how many batches may have a send outstanding at once.
-    pub(crate) fn send_window_batches(&self) -> usize {
-        self.plan.max_in_flight_batches as usize * self.queues.send_bounds.send_window_multiplier
+    /// Adapts the send window to the feed's free memory, unless the configuration fixes it.
+    pub(crate) fn update_send_window(&mut self, now: Millis, free_bytes: u64) {
+        if !self.plan.has_fixed_window {
+            self.send_window.update(now, self.pending_bytes() as u64, free_bytes);
+        }
     }
 
+    /// Whether the most batches have a send outstanding.
     pub(crate) fn is_send_window_full(&self) -> bool {
-        self.in_flight() >= self.send_window_batches()
+        !self.send_window.is_wide() && self.in_flight() >= self.plan.max_in_flight_batches as usize
+    }
+
+    /// Whether the most bytes wait for their acks.
+    pub(crate) fn has_filled_send_window(&self) -> bool {
+        !self.send_window.is_wide() && self.pending_bytes() as u64 >= self.plan.window_bytes()
+    }
+
+    /// How many batches keep the destination busy. In a wide window they count only by their
+    /// bytes, because any number of them may be sent.
+    pub(crate) fn busy_batches(&self) -> usize {
+        match self.queues.outstanding() {
+            0 => 0,
+            _ if !self.send_window.is_wide() => self.in_flight(),
+            _ => self.queues.bytes().div_ceil(self.plan.max_batch_bytes as usize),
+        }
     }
 
     /// The number of sends and topic lookups that await a reply.
@@ -688,6 +712,7 @@ impl Producer {
         };
         self.acked_messages += acked.messages;
         self.acked_bytes += acked.bytes;
+        self.send_window.handle_ack(now, acked.bytes);
         let entry = self.destinations.at_mut(acked.dest);
         entry.counters.messages += acked.messages;
         entry.counters.bytes += acked.bytes;

@@ -130,11 +130,7 @@ impl PartitionQueues {
         let merged = options.most_together;
         PartitionQueues {
             options,
-            send_bounds: SendBounds {
-                max_merged_bytes: merged,
-                split_above_bytes: usize::MAX,
-                send_window_multiplier: 1,
-            },
+            send_bounds: SendBounds { max_merged_bytes: merged, split_above_bytes: usize::MAX },
             partition_assigner: PartitionAssigner::default(),
             scheduler: QueueScheduler::new(options.by_id, options.concurrent == 1),
             pending_batches: PendingBatches::default(),
@@ -724,7 +720,4 @@ pub(crate) struct SendBounds {
     pub max_merged_bytes: usize,
     /// A message group of more than this many bytes is split into several sends.
     pub split_above_bytes: usize,
-    /// The factor by which `max_in_flight_batches` is multiplied, because one send can carry
-    /// several batches.
-    pub send_window_multiplier: usize,
 }

@@ -235,6 +235,20 @@ impl PartitionQueue {
         (!by_id && self.partition != NOWHERE).then(|| among(self.partition, count))
     }
 
+    /// The length that a record of `len` bytes reaches with the queued message groups that fit into
+    /// `max_bytes`. A buffer that grew step by step would take up to twice as much memory.
+    fn merged_len(&self, mut len: usize, max_bytes: usize) -> usize {
+        for group in &self.message_groups {
+            let Content::Batch(next) = &group.content else { break };
+            let merged = len + next.frames_len();
+            if merged > max_bytes {
+                break;
+            }
+            len = merged;
+        }
+        len
+    }
+
     /// Returns the record to send. That is the one that awaits its retry, or else the first message
     /// group merged with the following ones, up to `max_bytes`. Groups of batch `below` or later
     /// stay queued. If `ordered`, only groups with consecutive sequence numbers are merged.
@@ -252,6 +266,9 @@ impl PartitionQueue {
             let sequence = first.sequence_in_feed;
             let mut batches = vec![first.batch_number];
             let Content::Batch(mut record) = first.content else { return None };
+            if !ordered {
+                record.reserve(self.merged_len(record.record_len(), max_bytes));
+            }
             let mut last = sequence;
             let mut counts = vec![record.count()];
             while let Some(QueuedMessageGroup {

@@ -8,13 +8,13 @@ use crate::ingest::watcher::StreamSummary;
 use crate::status::reason::Reason;
 
 /// The most calls that a source has at its worker.
-pub(crate) const MAX_CALLS: usize = 128;
+pub(crate) const MAX_CALLS: usize = 256;
 
 #[derive(Debug)]
 pub(crate) enum LinkRequest {
     /// A call for the upstream cluster, with the limit on its reply in bytes. It gets exactly one
-    /// answer, which has the same ticket.
-    Call { ticket: u64, call: Call, limit: u32 },
+    /// answer, which has the same ticket. It may use one of this many further connections.
+    Call { ticket: u64, call: Call, limit: u32, spare_lanes: usize },
     /// Moves to the first of these nodes, and tries them in order from now on. It has no answer.
     Prefer(Vec<Arc<str>>),
     /// Ends the session and its calls. It has no answer, and the next call opens a new session.
@@ -25,8 +25,8 @@ pub(crate) enum LinkRequest {
 #[derive(Debug)]
 pub(crate) enum LinkAnswer {
     Reply(Reply),
-    /// The answer to a poll, with the number of the connection that it came over. That is
-    /// unknown if the link has dialled meanwhile.
+    /// The answer to a poll, with the number of the first connection. That is unknown
+    /// if the link has dialled meanwhile.
     Polled(Polled, Option<u64>),
     /// The answer to [`Call::FirstSince`], if there is such a message yet.
     Offset(Option<u64>),
@@ -36,4 +36,10 @@ pub(crate) enum LinkAnswer {
     Refused(ServerError),
     /// There was no usable reply.
     Failed(Reason, String),
+}
+
+impl LinkAnswer {
+    pub fn polled_bytes(&self) -> u64 {
+        if let LinkAnswer::Polled(polled, _) = self { polled.body_len() } else { 0 }
+    }
 }

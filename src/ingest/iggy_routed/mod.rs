@@ -18,6 +18,7 @@ mod nodes;
 mod partition;
 mod policy;
 mod position;
+mod read_ahead;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,7 @@ use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
 pub(crate) use self::position::rewound;
 use self::position::{MirrorPosition, ReplyFacts};
+use self::read_ahead::ReadAhead;
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use self::watch::UpstreamWatch;
 use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
@@ -55,9 +57,10 @@ use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::evidence::Evidence;
+use crate::pacing::Delivery;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// Whether the starting points that `initial_offset` gave are on disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,11 +119,11 @@ impl RoutedMirror {
         Ok(RoutedMirror {
             upstream: UpstreamSession::new(plan.clone(), &mut position),
             watch: UpstreamWatch::new(plan.poll_interval),
+            window: RequestWindow::new(plan.max_upstream_connections),
             plan,
             routes: None,
             has_watched_last: false,
             wanted: None,
-            window: RequestWindow::default(),
             page: None,
             oversized_since: None,
             has_session: false,
@@ -139,38 +142,57 @@ impl RoutedMirror {
         !self.window.is_empty() || self.page.is_some()
     }
 
+    /// The next request that is due. Only if there is none, a backlog is read ahead.
+    fn plan_request(&mut self, now: Millis, room: u64) -> Option<PlannedRequest> {
+        let next = self.watch.plan(now).filter(|_| !self.has_watched_last).or_else(|| {
+            let (step, due) = self.upstream.next_due(now, self.starts == Starts::Saved)?;
+            let target = self.window.poll_bytes(due, room);
+            let mut request = self.upstream.plan(step, &self.position, target);
+            self.window.read_ahead.fit_poll(step, &mut request);
+            Some(request)
+        });
+        next.or_else(|| self.watch.plan(now)).or_else(|| self.window.plan_range(room))
+    }
+
     fn send_wanted(&mut self, cx: &mut SourceCtx<'_>) {
         let Some(request) = self.wanted.take() else { return };
         if let Some(nodes) = self.unsent_dial_order.take() {
             cx.request(Action::Worker(WorkerRequest::Link(Box::new(LinkRequest::Prefer(nodes)))));
         }
-        self.has_watched_last = !matches!(request.purpose, Purpose::Upstream(_));
-        if self.has_watched_last {
-            self.watch.handle_sent();
-        } else {
-            self.upstream.handle_sent();
+        match request.purpose {
+            Purpose::Upstream(_) => self.upstream.handle_sent(),
+            Purpose::Watch(_) | Purpose::Summary => self.watch.handle_sent(),
+            Purpose::Range(_) => {}
         }
-        let request = self.window.send(cx.now.mono, request);
-        cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
+        self.has_watched_last = matches!(request.purpose, Purpose::Watch(_) | Purpose::Summary);
+        cx.request(match self.window.send(cx.now, request) {
+            Some(call) => Action::Worker(WorkerRequest::Link(Box::new(call))),
+            None => Action::Wake(cx.now.mono),
+        });
         self.has_session = true;
     }
 
     fn handle_answer(
         &mut self,
-        now: Millis,
+        now: Now,
         ticket: u64,
-        answer: LinkAnswer,
+        reply: (LinkAnswer, Delivery),
     ) -> Result<(), SourceError> {
-        let Some((purpose, asked_at)) = self.window.end_request(now, ticket, &answer) else {
+        let Some((purpose, asked_at)) = self.window.end_request(now, ticket, &reply) else {
             return Ok(());
         };
+        let now = now.mono;
         self.upstream.long_round_trip = self.window.long_round_trip();
-        match (purpose, answer) {
+        match (purpose, reply.0) {
             (Purpose::Upstream(request), answer) => {
                 self.window.queue_answer(QueuedAnswer { request, asked_at, answer })
             }
             (_, LinkAnswer::Failed(reason, detail)) => {
                 return Err(SourceError::Retry(reason, detail));
+            }
+            (Purpose::Range(request), answer) => {
+                let answer = QueuedAnswer { request, asked_at, answer };
+                self.window.read_ahead.handle_answer(ticket, answer)
             }
             (Purpose::Summary, answer) => self.watch.handle_summary(asked_at, answer),
             (Purpose::Watch(request), answer) => {
@@ -205,7 +227,18 @@ impl RoutedMirror {
         queued: QueuedAnswer,
     ) -> Result<(), SourceError> {
         let step = queued.request;
-        match self.upstream.handle_answer(cx, &mut self.position, queued)? {
+        let is_too_large = matches!(queued.answer, LinkAnswer::TooLarge(_));
+        let effect = self.upstream.handle_answer(cx, &mut self.position, queued)?;
+        if !is_too_large && !matches!(effect, AnswerEffect::Page(_)) {
+            // The ranges may belong to a log that has ended.
+            self.window.read_ahead.retain(|poll| match poll {
+                UpstreamRequest::Poll(topic, id) => {
+                    poll != step && self.upstream.has_reader(topic, id)
+                }
+                _ => false,
+            });
+        }
+        match effect {
             AnswerEffect::Page(page) => self.page = Some(page),
             AnswerEffect::Moved => self.has_moved = true,
             AnswerEffect::Started(place) => {
@@ -272,7 +305,7 @@ impl Source for RoutedMirror {
         match event {
             SourceEvent::Credit { .. } => self.send_wanted(cx),
             SourceEvent::Worker(WorkerEvent::Link(ticket, answer)) => {
-                self.handle_answer(cx.now.mono, ticket, *answer)?
+                self.handle_answer(cx.now, ticket, *answer)?
             }
             SourceEvent::Saved => {
                 self.starts = Starts::Saved;
@@ -328,22 +361,25 @@ impl Source for RoutedMirror {
     }
 
     /// No message is read before its start is saved.
-    fn plan_read(&mut self, now: Millis, room: u64) {
+    fn plan_read(&mut self, now: Now, room: u64) {
         let oversized_since = self.oversized_since.take().filter(|_| self.wanted.is_some());
         self.wanted = None;
         if self.routes.is_none() {
             return;
         }
-        let next = self.watch.plan(now).filter(|_| !self.has_watched_last).or_else(|| {
-            let (step, due) = self.upstream.next_due(now, self.starts == Starts::Saved)?;
-            Some(self.upstream.plan(step, &self.position, self.window.poll_bytes(due, room)))
-        });
-        let Some(request) = next.or_else(|| self.watch.plan(now)) else { return };
-        if self.window.admits(&request, room) {
+        let Some(request) = self.plan_request(now.mono, room) else { return };
+        if !self.window.is_path_free(now, &request) {
+            return;
+        }
+        if self.window.fits_memory(&request, room, self.has_input()) {
             self.wanted = Some(request);
+        } else if !self.has_input() && self.window.queued_bytes() > 0 {
+            // The ranges hold the memory that the poll before them needs.
+            self.window.read_ahead = ReadAhead::default();
+            self.plan_read(now, room);
         } else if !self.has_input() {
             self.wanted = Some(request);
-            self.oversized_since = oversized_since.or(Some(now));
+            self.oversized_since = oversized_since.or(Some(now.mono));
         }
     }
 
@@ -351,7 +387,11 @@ impl Source for RoutedMirror {
         // A request that is due already waits for an answer, an ack or memory.
         if self.routes.is_some() {
             let now = cx.now.mono;
-            let times = [self.upstream.poll_timeout(now), self.watch.poll_timeout()];
+            let times = [
+                self.upstream.poll_timeout(now),
+                self.watch.poll_timeout(),
+                self.window.poll_timeout(),
+            ];
             times.into_iter().filter(|at| *at > now).for_each(|at| cx.request(Action::Wake(at)));
         }
         Ok(())
@@ -428,7 +468,9 @@ impl Source for RoutedMirror {
     }
 
     fn handle_evidence(&mut self, evidence: Evidence, nodes: Vec<Arc<str>>) {
-        self.upstream.handle_evidence(evidence, nodes.first());
+        if self.upstream.handle_evidence(evidence, nodes.first()) {
+            self.window.read_ahead = ReadAhead::default();
+        }
         self.unsent_dial_order = Some(nodes);
     }
 

@@ -9,6 +9,7 @@
 //! retention from a hole. A reply that suggests another log goes to the partition's [`Judge`].
 
 use super::position::{Basis, PartitionCursor, ReplyFacts, first_message};
+use super::read_ahead::Backlog;
 use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
@@ -48,6 +49,8 @@ pub(super) struct PollPlan {
     /// The limit on the reply.
     pub limit: u64,
     pub expected_bytes: u64,
+    /// Set if the poll begins with the last message read, and nothing is in doubt.
+    pub backlog: Option<Backlog>,
 }
 
 /// The reply to a poll, its checked records, and the number of the connection that it came over.
@@ -165,7 +168,13 @@ impl PartitionReader {
         let roomy =
             (2 * u64::from(count) * each).clamp(2 * MIN_POLL_BYTES, USUAL_REPLY.max(2 * target));
         let limit = roomy.max(hinted_bytes).max(self.large).min(MAX_INPUT);
-        PollPlan { from, count, limit, expected_bytes: likely_count * each }
+        let is_plain = self.overlaps(cursor) && count > 1 && self.judge.finding().is_none();
+        let backlog = is_plain.then(|| Backlog {
+            from: cursor.next - 1,
+            end: cursor.next + backlog,
+            message_bytes: each,
+        });
+        PollPlan { from, count, limit, expected_bytes: likely_count * each, backlog }
     }
 
     /// Whether the next poll may ask for more than one message.

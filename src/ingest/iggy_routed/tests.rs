@@ -10,7 +10,7 @@ use crate::iggy_wire::management::Call;
 use crate::iggy_wire::record::{self, build_record};
 use crate::iggy_wire::{self as wire, PartitionInfo, PollFrom, Reply, Request, TopicInfo};
 use crate::statefile::routed::OpaqueCheckpoint;
-use crate::time::{Now, UnixMicros};
+use crate::time::UnixMicros;
 
 /// A partition: the offset, id and payload size of each message, and the next offset. The id is
 /// also the time of the append.
@@ -34,6 +34,8 @@ struct Rig {
     memory: u64,
     polls: usize,
     connection: u64,
+    /// The most connections that a call was allowed.
+    lanes: usize,
     /// The payload bytes of all replies, including those that were too large.
     served_bytes: usize,
     is_saving: bool,
@@ -62,6 +64,7 @@ impl Rig {
             memory: 64 << 20,
             polls: 0,
             connection: 1,
+            lanes: 0,
             served_bytes: 0,
             is_saving: false,
             saved: None,
@@ -170,7 +173,8 @@ impl Rig {
         for action in actions {
             match action {
                 Action::Worker(WorkerRequest::Link(request)) => {
-                    if let LinkRequest::Call { ticket, call, limit } = *request {
+                    if let LinkRequest::Call { ticket, call, limit, spare_lanes } = *request {
+                        self.lanes = self.lanes.max(1 + spare_lanes);
                         self.asked.push_back((ticket, call, limit));
                     }
                 }
@@ -184,6 +188,9 @@ impl Rig {
 
     /// Polls the source, and notes the messages of its page that the position has passed.
     fn poll(&mut self) -> Result<(), SourceError> {
+        if self.producer.is_full() {
+            self.seal();
+        }
         let mut page_ids = Vec::new();
         if let Some(page) = &self.source.page {
             page_ids.extend(page.records.iter().flat_map(wire::Record::messages).map(|it| it.id));
@@ -209,7 +216,8 @@ impl Rig {
 
     fn answer_next(&mut self) -> Result<(), SourceError> {
         let Some((ticket, call, limit)) = self.asked.pop_front() else { return Ok(()) };
-        let event = WorkerEvent::Link(ticket, Box::new(self.answer(call, limit)));
+        let event =
+            WorkerEvent::Link(ticket, Box::new((self.answer(call, limit), Delivery::default())));
         self.call(|source, cx| source.handle_event(cx, SourceEvent::Worker(event)))
     }
 
@@ -217,7 +225,7 @@ impl Rig {
         while let input @ Input { reads_side_by_side: true, .. } = self.source.input() {
             let used = input.held + input.reading.unwrap_or(0);
             assert!(used <= self.memory, "{used} bytes are used without the oversize permit");
-            self.source.plan_read(self.now, self.memory - used);
+            self.source.plan_read(Now { mono: self.now, wall: UnixMicros(9) }, self.memory - used);
             if self.source.input().wanted.is_none() {
                 return;
             }
@@ -238,6 +246,14 @@ impl Rig {
         }
         self.step().unwrap();
         self.ack();
+    }
+
+    /// Appends the pages that have arrived, including those that were read ahead.
+    fn append_all_answers(&mut self) {
+        while self.source.page.is_some() {
+            self.poll().unwrap();
+            self.grant_reads();
+        }
     }
 
     fn seal(&mut self) {
@@ -334,6 +350,46 @@ fn partitions_are_polled_side_by_side_and_then_only_when_they_have_grown() {
     rig.write(37, 1, 200);
     (0..8).for_each(|_| rig.round_trip());
     assert_eq!((rig.delivered.len(), rig.polls), (6401, 1));
+}
+
+#[test]
+fn one_distant_partition_is_read_over_several_connections_and_each_message_only_once() {
+    for (keys, lanes) in [("", 4..=64), ("max_upstream_connections = 4", 4..=4)] {
+        let mut rig = Rig::new(keys, 1);
+        rig.write(0, 20_000, 1000);
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..150 {
+            rng.shuffle(rig.asked.make_contiguous());
+            rig.round_trip();
+            rig.append_all_answers();
+        }
+        assert!(rig.delivered.iter().copied().eq(1..=20_000), "{}", rig.delivered.len());
+        assert!(lanes.contains(&rig.lanes), "{}", rig.lanes);
+        assert!(rig.served_bytes < 22_000_000, "{}", rig.served_bytes);
+    }
+}
+
+#[test]
+fn a_purge_and_a_refill_among_the_ranges_of_a_backlog_never_mix_two_logs() {
+    for steps in 5..40 {
+        let mut rig = Rig::new("on_history_changed = 'restart'", 1);
+        let mut rng = fastrand::Rng::with_seed(steps);
+        rig.write(0, 2000, 1000);
+        for _ in 0..steps {
+            rng.shuffle(rig.asked.make_contiguous());
+            rig.step().unwrap();
+            rig.append_all_answers();
+        }
+        rig.logs[0] = Log::default();
+        rig.write(0, 2100, 1000);
+        rng.shuffle(rig.asked.make_contiguous());
+        for _ in 0..200 {
+            rig.round_trip();
+            rig.append_all_answers();
+        }
+        let old = rig.delivered.iter().take_while(|id| **id <= 2000).count() as u128;
+        assert!(rig.delivered.iter().copied().eq((1..=old).chain(2001..=4100)), "{steps} steps");
+    }
 }
 
 #[test]

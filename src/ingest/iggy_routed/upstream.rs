@@ -46,7 +46,7 @@ const MAX_IDLE_PAUSE: Duration = Duration::from_secs(5);
 const MIN_IDLE_POLL_SPACING: Duration = Duration::from_micros(1500);
 
 /// A request. A topic goes by its index in the plan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum UpstreamRequest {
     Roster,
     Lookup(usize),
@@ -125,8 +125,10 @@ impl UpstreamSession {
         *self = UpstreamSession { nodes, ..UpstreamSession::new(self.plan.clone(), position) };
     }
 
-    pub fn handle_evidence(&mut self, evidence: Evidence, node_in_use: Option<&Arc<str>>) {
-        if self.nodes.handle_evidence(evidence, node_in_use) {
+    /// Returns whether another node is read from now on.
+    pub fn handle_evidence(&mut self, evidence: Evidence, node_in_use: Option<&Arc<str>>) -> bool {
+        let has_moved = self.nodes.handle_evidence(evidence, node_in_use);
+        if has_moved {
             for reader in self.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 reader.clear_doubt();
                 reader.has_left_node = true;
@@ -134,6 +136,7 @@ impl UpstreamSession {
             // An emptied log gets its witness only from a lookup that a majority can confirm.
             self.topics.iter_mut().for_each(|topic| topic.lookup_at = Millis(0));
         }
+        has_moved
     }
 
     fn handle_node_count(&mut self, cx: &mut SourceCtx<'_>, count: usize) {
@@ -145,6 +148,10 @@ impl UpstreamSession {
 
     pub fn place(&self, topic: usize) -> usize {
         self.topics[topic].place
+    }
+
+    pub fn has_reader(&self, topic: usize, partition: u32) -> bool {
+        (partition as usize) < self.topics[topic].partitions.len()
     }
 
     pub fn partition_count(&self) -> usize {
@@ -215,13 +222,8 @@ impl UpstreamSession {
         position: &MirrorPosition,
         target: u64,
     ) -> PlannedRequest {
-        let planned = |call, limit, expected_bytes| PlannedRequest {
-            purpose: Purpose::Upstream(step),
-            call,
-            limit,
-            expected_bytes,
-        };
-        let ask = |request| planned(Call::Plain(request), USUAL_REPLY, 0);
+        let planned = |call, limit| PlannedRequest::new(Purpose::Upstream(step), call, limit);
+        let ask = |request| planned(Call::Plain(request), USUAL_REPLY);
         let Some(index) = step.topic() else { return ask(Request::ClusterMetadata) };
         let TopicName { stream, topic } = self.name(index).clone();
         let partition = match step {
@@ -236,7 +238,8 @@ impl UpstreamSession {
                     && let Some((partition, from, count)) = follow.poll()
                 {
                     let poll = Request::Poll { stream, topic, partition, from, count };
-                    return planned(Call::Plain(poll), follow.limit(), follow.limit() / 2);
+                    let request = planned(Call::Plain(poll), follow.limit());
+                    return PlannedRequest { expected_bytes: follow.limit() / 2, ..request };
                 }
                 return ask(Request::Topic { stream, topic });
             }
@@ -245,14 +248,14 @@ impl UpstreamSession {
         let cursor = reader.read_to.unwrap_or(position.cursor(self.place(index), partition));
         if let Basis::Since(time) = cursor.basis {
             let time = UnixMicros(time);
-            return planned(Call::FirstSince { stream, topic, partition, time }, USUAL_REPLY, 0);
+            return planned(Call::FirstSince { stream, topic, partition, time }, USUAL_REPLY);
         }
-        let PollPlan { from, count, limit, expected_bytes } = reader.plan(cursor, target);
+        let PollPlan { from, count, limit, expected_bytes, backlog } = reader.plan(cursor, target);
         let call = match reader.poll_start_time(cursor) {
             Some(time) => Call::PollSince { stream, topic, partition, time, count },
             None => Call::Plain(Request::Poll { stream, topic, partition, from, count }),
         };
-        planned(call, limit, expected_bytes)
+        PlannedRequest { expected_bytes, backlog, ..planned(call, limit) }
     }
 
     /// Makes the partitions that a watcher names due. A topic that seems to be another one is

@@ -45,12 +45,11 @@ impl UpstreamWatch {
     /// The next request that is due. It stays due until [`UpstreamWatch::handle_sent`].
     pub fn plan(&mut self, now: Millis) -> Option<PlannedRequest> {
         self.watcher.handle_timeout(now, |_| true);
-        let planned =
-            |purpose, call, limit| PlannedRequest { purpose, call, limit, expected_bytes: 0 };
         let Some(request) = self.watcher.peek_request() else {
             let limit = max_summary_bytes(self.partition_count) as u64;
             let is_due = now >= self.summary_at && self.watcher.wants_summary();
-            return is_due.then(|| planned(Purpose::Summary, Call::StreamTotals, limit));
+            return is_due
+                .then(|| PlannedRequest::new(Purpose::Summary, Call::StreamTotals, limit));
         };
         let limit = match request {
             WatchRequest::Listing { max_reply_bytes, .. } => *max_reply_bytes,
@@ -58,7 +57,11 @@ impl UpstreamWatch {
                 USUAL_REPLY.min((self.partition_count as u64 + 1000) * LOOKUP_BYTES_PER_PARTITION)
             }
         };
-        Some(planned(Purpose::Watch(request.clone()), Call::Plain(request.to_request()), limit))
+        Some(PlannedRequest::new(
+            Purpose::Watch(request.clone()),
+            Call::Plain(request.to_request()),
+            limit,
+        ))
     }
 
     pub fn handle_sent(&mut self) {

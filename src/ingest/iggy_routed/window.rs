@@ -1,32 +1,33 @@
 //! Keeps the requests of a routed mirror from their sending until their answers are used, and
 //! limits their number and their bytes.
 //!
-//! On a long path, the limit on the bytes grows while replies take little longer than a round trip,
-//! and shrinks when they queue.
+//! On a long path, [`PacedLanes`] sets the limit on the bytes and chooses the connections, and
+//! backlogs are [read ahead](super::read_ahead).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::io::{LinkAnswer, LinkRequest, MAX_CALLS};
 use super::partition::MIN_POLL_BYTES;
+use super::read_ahead::{Backlog, ReadAhead};
 use super::upstream::{USUAL_REPLY, UpstreamRequest};
+use crate::config::MaxConnections;
 use crate::config::budget::USUAL_BATCH;
 use crate::iggy_wire::management::Call;
 use crate::ingest::watcher::WatchRequest;
+use crate::pacing::{Delivery, PacedLanes};
 use crate::status::bottleneck::LONG_PATH;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
-/// The range of the limit on the bytes that are expected or wait to be used.
-const MIN_WINDOW_BYTES: u64 = 2 << 20;
-const MAX_WINDOW_BYTES: u64 = 32 << 20;
-
-/// A reply that takes more round trips than this has waited in a queue.
-const MAX_ROUND_TRIPS: u32 = 4;
+/// On a short path, the limit on the bytes that are expected or wait to be used.
+const NEARBY_WINDOW_BYTES: u64 = 2 << 20;
 
 /// Who has made a request.
 #[derive(Debug)]
 pub(super) enum Purpose {
     Upstream(UpstreamRequest),
+    /// A poll that this request is going to make.
+    Range(UpstreamRequest),
     Watch(WatchRequest),
     Summary,
 }
@@ -39,6 +40,15 @@ pub(super) struct PlannedRequest {
     pub limit: u64,
     /// The bytes of messages that the reply is likely to have.
     pub expected_bytes: u64,
+    /// Set for a poll that begins with the last message read. Any connection can carry that.
+    pub backlog: Option<Backlog>,
+}
+
+impl PlannedRequest {
+    /// A request whose reply has no messages.
+    pub fn new(purpose: Purpose, call: Call, limit: u64) -> PlannedRequest {
+        PlannedRequest { purpose, call, limit, expected_bytes: 0, backlog: None }
+    }
 }
 
 struct SentRequest {
@@ -56,18 +66,28 @@ pub(super) struct QueuedAnswer {
     pub answer: LinkAnswer,
 }
 
-#[derive(Default)]
 pub(super) struct RequestWindow {
     in_flight: BTreeMap<u64, SentRequest>,
     last_ticket: u64,
     answers: VecDeque<QueuedAnswer>,
-    /// By how many bytes the window exceeds [`MIN_WINDOW_BYTES`].
-    growth: u64,
+    pub read_ahead: ReadAhead,
+    lanes: PacedLanes,
     /// The shortest time that a request of this session has taken.
     round_trip: Option<Duration>,
 }
 
 impl RequestWindow {
+    pub fn new(max_connections: MaxConnections) -> RequestWindow {
+        RequestWindow {
+            in_flight: BTreeMap::new(),
+            last_ticket: 0,
+            answers: VecDeque::new(),
+            read_ahead: ReadAhead::default(),
+            lanes: PacedLanes::new(max_connections.0),
+            round_trip: None,
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -91,51 +111,93 @@ impl RequestWindow {
     }
 
     pub fn queued_bytes(&self) -> u64 {
-        self.answers.iter().map(|queued| polled_bytes(&queued.answer)).sum()
+        let queued: u64 = self.answers.iter().map(|queued| queued.answer.polled_bytes()).sum();
+        queued + self.read_ahead.held_bytes()
     }
 
     /// The most bytes that one poll should bring, if `due` requests wait and `room` bytes of memory
     /// are free.
-    pub fn poll_bytes(&self, due: usize, room: u64) -> u64 {
-        let polls = self.in_flight.values().filter(|sent| sent.expected_bytes > 0).count();
-        let sharers = (due + polls + self.answers.len()).max(1) as u64;
-        let share = (USUAL_REPLY / 2 + self.growth / sharers).min(USUAL_BATCH.into());
+    pub fn poll_bytes(&mut self, due: usize, room: u64) -> u64 {
+        let side_by_side = if self.read_ahead.has_backlog() { usize::MAX } else { due };
+        let share = match self.long_round_trip() {
+            Some(_) => self.lanes.poll_bytes(side_by_side).min(USUAL_BATCH.into()),
+            None => USUAL_REPLY / 2,
+        };
         share.min(room / 8).max(MIN_POLL_BYTES)
     }
 
-    /// Whether the request may be sent beside the others. Together they take at most half of the
-    /// free memory, because their messages need room to be appended.
-    pub fn admits(&self, request: &PlannedRequest, room: u64) -> bool {
-        let is_full = self.expected_bytes() + self.queued_bytes() >= MIN_WINDOW_BYTES + self.growth;
-        self.len() < MAX_CALLS
-            && self.reserved_bytes() + request.limit <= room
-            && (!is_full || request.expected_bytes == 0)
+    /// Plans a poll that reads ahead, if `room` bytes of memory allow it.
+    pub fn plan_range(&mut self, room: u64) -> Option<PlannedRequest> {
+        self.long_round_trip()?;
+        let range = self.read_ahead.plan(self.lanes.poll_bytes(usize::MAX).min(room / 8))?;
+        self.fits_memory(&range, room, true).then_some(range)
     }
 
-    pub fn send(&mut self, now: Millis, request: PlannedRequest) -> LinkRequest {
-        let PlannedRequest { purpose, call, limit, expected_bytes } = request;
+    /// Whether the replies would take at most half of the free memory, because their messages need
+    /// room to be appended. If the request `can_wait`, the replies that have arrived count too.
+    pub fn fits_memory(&self, request: &PlannedRequest, room: u64, can_wait: bool) -> bool {
+        let queued = if can_wait && request.expected_bytes > 0 { self.queued_bytes() } else { 0 };
+        request.limit == 0 || self.reserved_bytes() + queued + request.limit <= room
+    }
+
+    /// Whether the requests in flight leave room for this one on the path.
+    pub fn is_path_free(&mut self, now: Now, request: &PlannedRequest) -> bool {
+        let has_room = request.expected_bytes == 0
+            || match self.long_round_trip() {
+                Some(_) => self.lanes.has_room(now, request.expected_bytes),
+                None => self.expected_bytes() + self.queued_bytes() < NEARBY_WINDOW_BYTES,
+            };
+        has_room && self.len() < MAX_CALLS
+    }
+
+    /// When the path may become free although no request has ended.
+    pub fn poll_timeout(&self) -> Millis {
+        self.lanes.poll_timeout().unwrap_or(Millis::NEVER)
+    }
+
+    /// Returns the call for the worker, unless a range has made it already.
+    pub fn send(&mut self, now: Now, request: PlannedRequest) -> Option<LinkRequest> {
         self.last_ticket += 1;
-        let sent = SentRequest { purpose: Some(purpose), asked_at: now, limit, expected_bytes };
-        self.in_flight.insert(self.last_ticket, sent);
-        LinkRequest::Call { ticket: self.last_ticket, call, limit: limit as u32 }
+        let ticket = self.last_ticket;
+        match request.purpose {
+            Purpose::Range(poll) => self.read_ahead.handle_sent(poll, ticket, &request),
+            Purpose::Upstream(poll) if self.long_round_trip().is_some() => {
+                if let Some(range) = self.read_ahead.handle_poll(poll, &request) {
+                    self.answers.extend(range.answer);
+                    if let Some(sent) = self.in_flight.get_mut(&range.ticket) {
+                        sent.purpose = Some(request.purpose);
+                    }
+                    return None;
+                }
+            }
+            _ => {}
+        }
+        let PlannedRequest { purpose, call, limit, expected_bytes, backlog } = request;
+        let has_backlog = backlog.is_some_and(|backlog| backlog.message_count() > 0);
+        let spare_lanes = if has_backlog { self.lanes.lanes_for(expected_bytes) - 1 } else { 0 };
+        self.lanes.begin_poll(now, ticket, expected_bytes);
+        let sent =
+            SentRequest { purpose: Some(purpose), asked_at: now.mono, limit, expected_bytes };
+        self.in_flight.insert(ticket, sent);
+        Some(LinkRequest::Call { ticket, call, limit: limit as u32, spare_lanes })
     }
 
     /// Ends a request. Returns its purpose and the time of its sending, unless it was cancelled.
     pub fn end_request(
         &mut self,
-        now: Millis,
+        now: Now,
         ticket: u64,
-        answer: &LinkAnswer,
+        (answer, delivery): &(LinkAnswer, Delivery),
     ) -> Option<(Purpose, Millis)> {
         let SentRequest { purpose, asked_at, .. } = self.in_flight.remove(&ticket)?;
+        let delivery = Delivery { reply_bytes: Some(answer.polled_bytes()), ..*delivery };
+        let is_answered = !matches!(answer, LinkAnswer::Failed(..));
+        self.lanes.end_poll(now, ticket, Some(delivery).filter(|_| is_answered));
         let purpose = purpose?;
-        let took = now.since(asked_at);
+        let took = now.mono.since(asked_at);
         self.round_trip = Some(self.round_trip.map_or(took, |least| least.min(took)));
-        let bytes = polled_bytes(answer);
-        if self.long_round_trip().is_none_or(|time| took > time * MAX_ROUND_TRIPS) {
-            self.growth = self.growth.saturating_sub(bytes / 4);
-        } else if bytes + self.expected_bytes() >= MIN_WINDOW_BYTES / 8 {
-            self.growth = (self.growth + 2 * bytes).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES);
+        if self.long_round_trip().is_none() {
+            self.read_ahead = ReadAhead::default();
         }
         Some((purpose, asked_at))
     }
@@ -151,12 +213,8 @@ impl RequestWindow {
     /// Drops all answers, including those to come. Their memory stays reserved until they do.
     pub fn cancel_all(&mut self) {
         self.answers.clear();
+        self.read_ahead = ReadAhead::default();
         self.in_flight.values_mut().for_each(|sent| sent.purpose = None);
-        self.growth = 0;
         self.round_trip = None;
     }
-}
-
-fn polled_bytes(answer: &LinkAnswer) -> u64 {
-    if let LinkAnswer::Polled(polled, _) = answer { polled.body_len() } else { 0 }
 }

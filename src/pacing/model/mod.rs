@@ -158,7 +158,7 @@ impl Model {
         let feeds = (path.partitions as usize - shard).div_ceil(self.windows.len());
         let connections = match path.direction {
             Direction::Read => {
-                self.windows[shard].grant().max_read_connections.clamp(feeds.min(4), 32)
+                self.windows[shard].grant().max_read_connections.clamp(feeds.min(4), 64)
             }
             Direction::Write => feeds.min(16),
         };
@@ -262,7 +262,7 @@ impl Model {
         let connection = &mut self.connections[index];
         connection.unanswered_requests -= 1;
         let tcp_round_trip = Some(connection.sender.round_trip());
-        let delivery = Delivery { reply_bytes: None, tcp_round_trip };
+        let delivery = Delivery { reply_bytes: None, tcp_round_trip, connection: index };
         self.windows[connection.shard.unwrap()].end_request(now, number, Some(delivery));
         self.requests_by_feed[feed.0 as usize] -= 1;
         self.take_turn(feed);

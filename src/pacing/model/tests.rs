@@ -134,7 +134,9 @@ fn jitter_or_a_policer_is_not_taken_for_a_queue() {
         [|path| path.link.jitter = 0.02, |path| path.link.is_policed = true];
     for path in changes.into_iter().flat_map(|change| every_use(50.0, 60.0, change)) {
         let figures = settled(path, 2.0);
-        assert!(figures.ours > 0.88 && figures.most_connections <= 8, "{path:?}: {figures:?}");
+        // The rate behind a policer still rises after the first second, which looks like a success.
+        let most = if path.link.is_policed { 16 } else { 8 };
+        assert!(figures.ours > 0.88 && figures.most_connections <= most, "{path:?}: {figures:?}");
     }
 }
 
@@ -178,15 +180,29 @@ fn a_long_fast_link_is_filled_quickly() {
 }
 
 #[test]
-fn random_losses_lead_to_more_connections_and_the_link_is_not_blamed() {
-    let mut path = ModelPath { partitions: 1, ..path(Read, 3000.0, 80.0) };
-    path.link.loss = 1e-3;
-    path.link.jitter = 0.015;
-    let figures = settled(path, 15.0);
-    // This is the rate of one connection, at about 100 ms, by the formula of Mathis and others.
-    let one_connection = 1.22 * tcp::SEGMENT / 0.1 / 1e-3_f64.sqrt() / (3000.0 * MBIT);
-    assert!(figures.ours > 15.0 * one_connection, "{figures:?}");
-    assert!(figures.link_saturated == 0.0, "{figures:?}");
+fn random_losses_lead_to_all_connections_in_every_layout_and_the_link_is_not_blamed() {
+    for (partitions, shards, seed) in [(1, 1, 1), (8, 2, 2), (32, 1, 3), (32, 2, 4), (32, 2, 5)] {
+        let mut path = ModelPath { partitions, shards, ..path(Read, 3000.0, 80.0) };
+        path.link.loss = 1e-3;
+        path.link.jitter = 0.015;
+        let mut model = Model::new(path, seed);
+        model.run(10.0);
+        let figures = model.run(10.0);
+        // This is the rate of one connection, at about 100 ms, by the formula of Mathis and others.
+        let one_connection = 1.22 * tcp::SEGMENT / 0.1 / 1e-3_f64.sqrt() / (3000.0 * MBIT);
+        assert!(figures.ours > 48.0 * one_connection, "{path:?}: {figures:?}");
+        assert!(figures.link_saturated == 0.0, "{figures:?}");
+    }
+}
+
+#[test]
+fn a_full_link_that_drops_packets_instead_of_queueing_them_keeps_no_further_connection() {
+    let mut path = path(Read, 50.0, 60.0);
+    path.link.is_policed = true;
+    let mut model = Model::new(path, 1);
+    model.run(20.0);
+    let figures = model.run(5.0);
+    assert!(figures.ours > 0.88 && figures.most_connections <= 4, "{figures:?}");
 }
 
 #[test]

@@ -293,10 +293,17 @@ impl SharedLink {
         } else if spares.len() >= MAX_SPARE_LINKS {
             return None;
         }
-        let spare = SharedLink::new(self.cluster.clone(), self.resolver.clone(), node);
-        spare.set_idle_ping(self.idle_ping.get());
+        let spare = self.link_to(node);
         spares.push(spare.clone());
         Some(spare)
+    }
+
+    /// A new link with the settings of this one, which connects only to `node` if one is given.
+    pub fn link_to(&self, node: Option<Arc<str>>) -> Rc<SharedLink> {
+        let link = SharedLink::new(self.cluster.clone(), self.resolver.clone(), node);
+        link.set_idle_ping(self.idle_ping.get());
+        link.skip_oversize_replies(self.max_skipped_bytes.get());
+        link
     }
 
     async fn call_on_own_connection(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {

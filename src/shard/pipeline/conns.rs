@@ -742,7 +742,9 @@ impl Conns {
         let Slot { pacing_path, round_trip: tcp_round_trip, .. } = *self.slot(conn);
         let Some(window) = self.paced_paths.window(pacing_path) else { return };
         let reply_bytes = result.as_ref().ok().map(Reply::polled_bytes);
-        let delivery = reply_bytes.map(|reply_bytes| Delivery { reply_bytes, tcp_round_trip });
+        let connection = conn.0 as usize;
+        let delivery =
+            reply_bytes.map(|reply_bytes| Delivery { reply_bytes, tcp_round_trip, connection });
         window.end_request(now, ticket.0, delivery);
     }
 

@@ -219,17 +219,17 @@ impl SourceRunner {
     /// Whether the source must stop appending until acks arrive, because the buffer budget or the
     /// send window is used up. It never waits if no ack is pending.
     fn must_wait_for_acks(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let FeedDelivery { plan, producer, .. } = &mut self.delivery;
+        let producer = &mut self.delivery.producer;
         if producer.is_empty() {
             return false;
         }
+        producer.update_send_window(ctx.now.mono, self.memory.free_bytes(ctx, producer));
         let input = self.source.input();
         // Some sources read only when the feed gives them a credit (permission for one read), and
         // they get none while the send window is full. The window is checked here for the other
         // sources.
-        let window = producer.send_window_batches().saturating_mul(plan.max_batch_bytes as usize);
         if (!input.uses_credits || input.reads_side_by_side)
-            && (producer.pending_bytes() >= window || producer.is_send_window_full())
+            && (producer.has_filled_send_window() || producer.is_send_window_full())
         {
             return true;
         }
@@ -244,15 +244,14 @@ impl SourceRunner {
         if !has_messages && !self.source.unsealed().moves_position {
             return;
         }
-        let in_flight = self.delivery.producer.in_flight();
-        let limit = self.delivery.producer.send_window_batches();
         // The send window is full, so keep the batch open. The next ack frees the window and gives
         // the feed a turn.
-        if has_messages && in_flight >= limit {
+        if has_messages && self.delivery.producer.is_send_window_full() {
             return;
         }
-        let extra_linger = self.extra_linger();
-        let open = Open { patience: extra_linger, ..Open::new(has_messages, in_flight, limit) };
+        let busy = self.delivery.producer.busy_batches();
+        let limit = self.delivery.plan.max_in_flight_batches as usize;
+        let open = Open { patience: self.extra_linger(), ..Open::new(has_messages, busy, limit) };
         match self.linger.until(ctx.now.mono, open) {
             Some(until) => ctx.request_turn_at(Some(until)),
             None => self.seal_batch(ctx),
@@ -318,12 +317,13 @@ impl SourceRunner {
             let producer = &mut self.delivery.producer;
             self.memory.charge_held_bytes(ctx, producer, &input);
             if input.reads_side_by_side && may_read {
-                self.source.plan_read(ctx.now.mono, self.memory.free_bytes(ctx, producer));
+                self.source.plan_read(ctx.now, self.memory.free_bytes(ctx, producer));
                 input = self.source.input();
             }
             let Some(bytes) = input.wanted.filter(|_| may_read) else { return Ok(()) };
             let allows_several = input.ignores_window
                 || (input.reads_side_by_side && input.oversized == Oversized::None);
+            producer.update_send_window(ctx.now.mono, self.memory.free_bytes(ctx, producer));
             let is_open = allows_several || !producer.is_send_window_full();
             if !is_open || ctx.commit_lane.failing() {
                 return Ok(());

@@ -1,9 +1,8 @@
 //! Measures how long the sends of a routed feed take, and chooses the size of the next ones by the
 //! rule in [`crate::fanout::send_size`].
 //!
-//! The size of a batch stays fixed, so that latency and the reuse of buffers do not depend on the
-//! network path. On a path with a long round trip, one send merges several batches instead, and the
-//! number of batches that may be unacknowledged grows by the same factor.
+//! The size of a batch does not depend on the network path, and so neither do latency and the reuse
+//! of buffers. On a path with a long round trip, one send merges several batches instead.
 
 use std::collections::BTreeMap;
 
@@ -55,15 +54,21 @@ impl SendSizer {
         let merged =
             self.adaptive_send_size.bytes().max(self.max_batch_bytes).min(self.max_send_bytes);
         let split = match self.max_send_bytes > self.max_batch_bytes {
-            true if self.adaptive_send_size.wants_probe() && !is_path_full => SMALL as usize,
+            true if self.wants_probe(is_path_full) => SMALL as usize,
             true if self.last_send_may_be_too_large => 2 * self.max_batch_bytes as usize,
             _ => usize::MAX,
         };
         SendBounds {
             max_merged_bytes: merged.min(allowance) as usize,
             split_above_bytes: if is_path_full { split.min(allowance as usize) } else { split },
-            send_window_multiplier: (merged / self.max_batch_bytes.max(1)).max(1) as usize,
         }
+    }
+
+    /// Whether the next send should be small, to measure the delay. One at a time is enough.
+    fn wants_probe(&self, is_path_full: bool) -> bool {
+        self.adaptive_send_size.wants_probe()
+            && !is_path_full
+            && !self.outstanding_sends.values().any(|sent| sent.measures_base_delay)
     }
 
     pub fn outstanding_sends(&self) -> usize {
@@ -89,7 +94,7 @@ impl SendSizer {
         bytes: usize,
         is_path_full: bool,
     ) {
-        let is_probe = self.adaptive_send_size.wants_probe() && !is_path_full;
+        let is_probe = self.wants_probe(is_path_full);
         self.outstanding_sends.insert(
             queue,
             TimedSend { sent_at: now, bytes: bytes as u64, measures_base_delay: is_probe },
