@@ -24,6 +24,7 @@ use super::options::TEXT;
 use super::outbox::lock;
 use super::producer::Producer;
 use super::server::{Shared, unix_micros};
+use super::v0_8::OldBehaviour;
 use super::v0_10::Behaviour;
 use super::version::ServerVersion;
 
@@ -89,6 +90,12 @@ impl Control {
     /// Changes the limits and switches of server 0.10, on all nodes.
     pub fn behaviour<T>(&self, change: impl FnOnce(&mut Behaviour) -> T) -> T {
         change(self.core().behaviour())
+    }
+
+    /// Changes the switches of server 0.8, for this project's own tests.
+    #[doc(hidden)]
+    pub fn old_behaviour<T>(&self, change: impl FnOnce(&mut OldBehaviour) -> T) -> T {
+        change(&mut self.core().v0_8)
     }
 
     /// Sessions of the cluster that have not ended. On 0.10 they outlive their connections.
@@ -252,6 +259,7 @@ impl Control {
                 .iter_mut()
                 .for_each(|partition| partition.lose_tail(restart.lose_tail));
         }
+        self.core().v0_8.has_restarted = true;
         std::thread::sleep(restart.downtime);
         let starting = u64::try_from(restart.starting_for.as_micros()).unwrap_or(u64::MAX);
         self.core().starting_until = unix_micros().saturating_add(starting);

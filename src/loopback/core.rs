@@ -22,6 +22,7 @@ use super::messages::{LateSend, Target, corrupt_reply};
 use super::nodes::Nodes;
 use super::replicas::Replica;
 use super::session::{Connection, Session};
+use super::v0_8::OldBehaviour;
 use super::v0_10::{self, Context, Read};
 use super::version::ServerVersion;
 use crate::iggy_wire::grants::Grants;
@@ -114,6 +115,7 @@ pub struct Core {
     pub(super) sessions: HashMap<u128, Session>,
     version: ServerVersion,
     pub(super) v0_10: v0_10::State,
+    pub(super) v0_8: OldBehaviour,
     /// Requests by operation and code.
     requests: BTreeMap<(u8, u32), u64>,
     pub(super) misnumbered: u64,
@@ -172,6 +174,7 @@ impl Core {
             sessions: HashMap::new(),
             version: ServerVersion::default(),
             v0_10: v0_10::State::default(),
+            v0_8: OldBehaviour::default(),
             requests: BTreeMap::new(),
             misnumbered: 0,
             has_hashed: false,

@@ -43,6 +43,7 @@ mod tests;
 mod transport;
 mod users;
 mod v0_10;
+mod v0_8;
 mod version;
 
 pub use iggy_binary_protocol::EvictionReason;
@@ -59,6 +60,8 @@ pub use self::messages::LateSend;
 pub use self::nodes::Nodes;
 pub use self::producer::Producer;
 pub use self::server::{Server, ServerOptions};
+#[doc(hidden)]
+pub use self::v0_8::OldBehaviour;
 pub use self::v0_10::Behaviour;
 pub use self::version::ServerVersion;
 #[doc(hidden, no_inline)]

@@ -354,6 +354,9 @@ impl Shared {
     /// Reads requests until the connection ends.
     fn serve(&self, id: u64, link: &Link) -> io::Result<()> {
         let mut reader = BufReader::with_capacity(READ_AHEAD, link.socket().reader());
+        if self.core.lock().server_version() == ServerVersion::V0_8 {
+            return super::v0_8::serve(self, id, link, reader);
+        }
         loop {
             let mut header = [0; HEADER_SIZE];
             reader.read_exact(&mut header)?;

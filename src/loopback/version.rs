@@ -13,6 +13,9 @@ pub enum ServerVersion {
     /// Protocol 0.12.2
     #[value(name = "0.10")]
     V0_10,
+    /// The protocol before those, of which the broker serves only the reads
+    #[value(skip)]
+    V0_8,
 }
 
 impl ServerVersion {
@@ -25,6 +28,7 @@ impl ServerVersion {
 impl fmt::Display for ServerVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            ServerVersion::V0_8 => "0.8",
             ServerVersion::V0_9 => "0.9",
             ServerVersion::V0_10 => "0.10",
         })
