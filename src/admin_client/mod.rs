@@ -37,6 +37,7 @@ pub(crate) use self::similar_topics::{MAX_SUGGESTIONS, similar_topics, topic_sug
 pub(crate) use self::surveyor::Surveyor;
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
+use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::evidence::TopicScope;
@@ -46,7 +47,7 @@ use crate::shard::cluster::view::{ClusterView, Quorum};
 pub(crate) use crate::shard::driver::link::MAX_CALLERS;
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::CallError;
+use crate::shard::event::{CallError, Failure};
 
 /// The back-off for a request that a busy server refuses: one pause before each retry. After the
 /// last retry, the refusal is returned.
@@ -260,6 +261,24 @@ impl AdminClient {
     /// [`ClusterAdmin::close`].
     pub fn needs_logout(&self) -> bool {
         self.link.needs_logout()
+    }
+
+    /// Returns the server's release, which prints as "Iggy 0.8", for example. It logs in if it has
+    /// not done so before.
+    pub async fn dialect(&self) -> Result<Dialect, AdminError> {
+        if self.link.server_dialect().is_none() {
+            self.ask(Request::Ping).await?;
+        }
+        Ok(self.link.server_dialect().unwrap_or_default())
+    }
+
+    /// Fails if the cluster can only be read, as Iggy 0.8 can.
+    pub async fn require_writable(&self) -> Result<(), AdminError> {
+        if !self.dialect().await?.is_translated() {
+            return Ok(());
+        }
+        let refusal = Failure::Refused(ServerError::READ_ONLY);
+        Err(AdminError::new(self.key(), CallError::Failed(refusal)))
     }
 
     /// Returns the cluster's nodes, which are requested once and then cached. If the server refuses

@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Producer};
 use super::checksum::{self, Lanes};
 use super::record::{RecordError, Verify};
+use super::v08;
 
 /// A record that was validated in place.
 #[derive(Debug)]
@@ -114,7 +115,7 @@ impl RecordChecker {
             return refuse(base, format!("it is truncated: need {length} bytes, have {have}"));
         }
         if header.message_count == 0 {
-            return refuse(base, "it holds no message".to_owned());
+            return refuse(base, describe_empty(&header).to_owned());
         }
         self.sum.restart(&header);
         let frames = self.at + BATCH_HEADER_LEN..self.at + length;
@@ -193,6 +194,14 @@ impl RecordChecker {
         self.at = record.frames.end;
         self.expected = next;
         Ok(record)
+    }
+}
+
+#[cold]
+fn describe_empty(header: &BatchHeader) -> &'static str {
+    match v08::is_placeholder(header) {
+        true => "the message is damaged on the server, which does not return it",
+        false => "it holds no message",
     }
 }
 

@@ -1,5 +1,5 @@
-//! The two versions of Iggy's protocol that this program speaks. They are called dialects, and
-//! named after the server versions 0.9 and 0.10.
+//! The versions of Iggy's protocol that this program speaks. They are called dialects, and named
+//! after the server versions.
 
 use std::fmt;
 
@@ -10,6 +10,10 @@ pub(crate) struct Protocol(pub u32);
 /// The layouts and rules of one server release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
+    /// Like 0.8, but it closes the connection on a newer login, and has never been run.
+    V07,
+    /// A protocol without a number, which [`super::v08`] translates into that of 0.9.
+    V08,
     /// Protocol 0.11.0.
     #[default]
     V09,
@@ -18,9 +22,17 @@ pub(crate) enum Dialect {
 }
 
 impl Dialect {
+    /// Whether its requests and replies are translated. Such a server can only be read.
+    pub fn is_translated(self) -> bool {
+        matches!(self, Dialect::V07 | Dialect::V08)
+    }
+
+    /// The protocol in which the client encodes its requests.
     pub fn protocol(self) -> Protocol {
         match self {
-            Dialect::V09 => Protocol(iggy_binary_protocol::IGGY_PROTOCOL_VERSION),
+            Dialect::V07 | Dialect::V08 | Dialect::V09 => {
+                Protocol(iggy_binary_protocol::IGGY_PROTOCOL_VERSION)
+            }
             Dialect::V010 => Protocol(super::v010::request::PROTOCOL),
         }
     }
@@ -28,7 +40,7 @@ impl Dialect {
     /// Where the records begin in the body of a poll's reply.
     pub fn records_at(self) -> usize {
         match self {
-            Dialect::V09 => 16,
+            Dialect::V07 | Dialect::V08 | Dialect::V09 => 16,
             Dialect::V010 => 40,
         }
     }
@@ -39,12 +51,33 @@ impl Dialect {
         [Dialect::V010, Dialect::V09].into_iter().find(is_accepted)
     }
 
+    /// The dialect of a server that has accepted the login of Iggy 0.8, if it can be read.
+    pub fn of_old_server(server_version: &str) -> Option<Dialect> {
+        match server_version.starts_with("0.7.") {
+            true => Some(Dialect::V07),
+            false => Some(Dialect::V08).filter(|dialect| dialect.is_tested(server_version)),
+        }
+    }
+
     /// Whether this server version belongs to the release. Other builds have changed layouts
     /// without changing the protocol's number.
     pub fn is_tested(self, server_version: &str) -> bool {
         server_version.starts_with(match self {
+            Dialect::V07 => return false,
+            Dialect::V08 => "0.8.",
             Dialect::V09 => "0.9.",
             Dialect::V010 => "0.10.",
+        })
+    }
+}
+
+impl fmt::Display for Dialect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Dialect::V07 => "Iggy 0.7",
+            Dialect::V08 => "Iggy 0.8",
+            Dialect::V09 => "Iggy 0.9",
+            Dialect::V010 => "Iggy 0.10",
         })
     }
 }

@@ -6,6 +6,10 @@ use std::fmt;
 
 use names::NAMES;
 
+/// Why nothing is written to Iggy 0.8.
+pub(crate) const READ_ONLY_REASON: &str = "Iggy 0.8 and older can only be read, because they \
+    confirm no offsets; write to Iggy 0.9 or newer";
+
 /// Bytes that violate the protocol. The connection is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
@@ -57,6 +61,8 @@ impl ServerError {
     /// A read got no answer inside the server. For a write the outcome is unknown.
     pub(crate) const SHARD_SILENT: u32 = 11001;
     pub(crate) const OTHER_SESSION: u32 = 14001;
+    /// No server sends this code. It is the answer to every write on a connection to Iggy 0.8.
+    pub(crate) const READ_ONLY: u32 = u32::MAX - 8;
 
     /// The code in words, for logs and status.
     pub fn name(self) -> &'static str {
@@ -140,6 +146,9 @@ impl ServerError {
 
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.code == Self::READ_ONLY {
+            return f.write_str(READ_ONLY_REASON);
+        }
         write!(f, "server error {} ({})", self.code, self.name())
     }
 }

@@ -377,7 +377,7 @@ fn update(
 ) -> Result<UnfinishedRequest, WireError> {
     let mut body = buffer_with_blank_header(0);
     let operation = match dialect {
-        Dialect::V09 => {
+        Dialect::V07 | Dialect::V08 | Dialect::V09 => {
             put_topic(&mut body, stream, topic)?;
             put_short(&mut body, "topic name", topic, 1)?;
             OP_UPDATE_TOPIC

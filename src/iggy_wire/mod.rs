@@ -3,6 +3,7 @@
 //! Every request and reply is a 256-byte header and a body; see [`frame`]. [`encode`] writes
 //! requests and [`decode`] reads replies. Incomplete input is `Ok(None)`, and malformed input a
 //! typed error. These speak the protocol of server 0.9, and [`v010`] has what differs for 0.10.
+//! [`v08`] translates between that protocol and the older one of Iggy 0.8.
 //!
 //! Iggy stores messages in *records*, which correspond to Kafka's record batches: a batch header,
 //! followed by one *frame* for each message. The frames together are the record's *blob*.
@@ -30,6 +31,7 @@ pub mod run;
 pub mod session;
 pub(crate) mod users;
 pub(crate) mod v010;
+pub(crate) mod v08;
 
 pub use assemble::BatchBuilder;
 pub use command::{

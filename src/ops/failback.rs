@@ -95,6 +95,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     let wanted = config.direction(key).expect("the source is a mirror");
     summary.direction = Some(wanted.clone());
     summary.export = ExportCommand::new(config, &wanted.to);
+    require_writable_primary(config, key)?;
 
     let store = if args.dry_run { None } else { Some(lock(args, config, shared.take())?) };
     let all = match &store {
@@ -136,6 +137,14 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     store.finish_failback(key)?;
     summary.progress = FailbackStage::Done;
     summary.warnings.extend(await_daemon(dir, key, &wanted));
+    Ok(())
+}
+
+/// Refuses an old primary that cannot be written to, before anything is locked or compared.
+fn require_writable_primary(config: &Config, key: &str) -> Result<(), CommandError> {
+    let source = verify::exact_mirror(config, key).map_err(|why| (Exit::Usage, why))?;
+    with_clusters(config, source, async |clusters| clusters.down.require_writable().await)
+        .map_err(|error| peer(error.to_string()))?;
     Ok(())
 }
 

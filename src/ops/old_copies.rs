@@ -8,6 +8,7 @@ use crate::admin_client::{
 };
 use crate::batch::{Fingerprint, TopicName, target};
 use crate::control::provision::mark::{self, Origin};
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, TopicInfo};
 use crate::ingest::history::fingerprint;
 use crate::statefile::departures::Departures;
@@ -83,9 +84,9 @@ pub(crate) async fn oldest_survivor(
 
 /// Whether a topic that existed at `alive_at` has done so beside the [`oldest_survivor`] of its
 /// cluster. If not, the cluster may have lost all its data, and applications have only created some
-/// anew.
+/// anew. Iggy 0.8 never proves that, because the age of its topics is unknown.
 pub(crate) fn was_outlived(alive_at: u64, oldest_survivor: Option<u64>) -> bool {
-    oldest_survivor.is_some_and(|created_at| created_at <= alive_at)
+    oldest_survivor.is_some_and(|time| time <= alive_at && !CreationTime(time).is_stand_in())
 }
 
 /// The latest time at which the upstream topic of `entry` is known to have existed.

@@ -10,6 +10,7 @@ use crate::control::discovery::{
     Destinations, Discovery, DiscoveryChanges, ListedTopic, ListingResult, TopicListing,
 };
 use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::v08::CreationTime;
 use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
 use crate::status::losses::Loss;
 use crate::status::problem::TO_DO;
@@ -117,7 +118,10 @@ impl Provisioner {
         self.add_topics(now, &added, &[], true);
         if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {
             // A topic that is newer than all of these is a new one, however upstream's clock lags.
-            let at = began_at.min(UnixMicros(newest.saturating_add(CLOCK_SLACK)));
+            let at = match CreationTime(newest).is_stand_in() {
+                true => began_at,
+                false => began_at.min(UnixMicros(newest.saturating_add(CLOCK_SLACK))),
+            };
             self.rounds.records.handle_first_listing(at);
         }
         for name in self.topics.keys().cloned().collect::<Vec<_>>() {

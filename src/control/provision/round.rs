@@ -12,8 +12,10 @@ use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::typos::TopicTypos;
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
+use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::ingest::evidence::Evidence;
 use crate::shard::event::{CallError, ConnFailure, Failure};
@@ -315,6 +317,10 @@ impl ProvisionRounds {
         let name = topic.name.downstream.clone();
         let is_old = std::mem::take(&mut topic.changed) || now.mono < topic.grow_at;
         topic.released.clear();
+        if CreationTime(info.created_at).is_stand_in() {
+            let detail = format!("destination topic {name}: {READ_ONLY_REASON}");
+            return self.retry(now, topic, reason::READ_ONLY_SERVER, detail);
+        }
         if topic.name.is_one() && topic.is_upstream(info) {
             let detail = format!(
                 "{name} would be copied onto itself: the topics of both clusters were created at \
@@ -447,6 +453,8 @@ impl ProvisionRounds {
         let detail = topic.describe(error);
         if error.is_unknown_outcome() {
             self.unknown(now, topic, reason::NOT_ACCEPTED, detail);
+        } else if error.code == ServerError::READ_ONLY {
+            self.retry(now, topic, reason::READ_ONLY_SERVER, detail);
         } else if is_change && !error.is_passing() {
             self.retry(now, topic, reason::CREATE_REFUSED, detail);
         } else {

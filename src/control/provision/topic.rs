@@ -14,6 +14,7 @@ use crate::commit::policy::Backoff;
 use crate::config::TopicPlan;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{PollFrom, Request, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::control::TopicStart;
@@ -369,9 +370,13 @@ impl ProvisionedTopic {
 
     /// Upstream was found. `initial_offset` applies to the partitions that exist at the first
     /// start. A topic created after it was seen missing has no such partitions, but an older one
-    /// existed all along.
+    /// existed all along. A topic of Iggy 0.8 has no age, and counts as new so that none of its
+    /// messages is skipped.
     pub fn found_upstream(&mut self, info: &TopicInfo) {
-        let is_new = |at: UnixMicros| info.created_at.saturating_add(CLOCK_SLACK) > at.0;
+        let is_new = |at: UnixMicros| {
+            info.created_at.saturating_add(CLOCK_SLACK) > at.0
+                || CreationTime(info.created_at).is_stand_in()
+        };
         let count = if self.missing_at.is_some_and(is_new) { 0 } else { info.partitions_count };
         if self.saved_count.is_none() {
             self.known_count.get_or_insert(count);

@@ -21,6 +21,7 @@ use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
 use crate::config::{OnMissingUpstream, RoutedMirrorPlan};
 use crate::iggy_wire::management::Call;
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::evidence::Evidence;
 use crate::ingest::history::is_from_deleted_topic;
@@ -502,7 +503,7 @@ impl UpstreamSession {
             "{} is now the topic created at {}; it is read from after the last message that was \
              read before",
             self.name(index),
-            UnixMicros(created_at)
+            CreationTime(created_at)
         ));
         saved.created_at = Some(created_at);
         saved.partitions = found;
@@ -878,8 +879,8 @@ impl UpstreamSession {
             format!("; partition {id} does not hold the last message that was read")
         });
         let name = self.name(topic);
-        let seen = UnixMicros(seen);
-        let known = UnixMicros(known);
+        let seen = CreationTime(seen);
+        let known = CreationTime(known);
         let lacks = lacks.unwrap_or_default();
         format!("{name} was created at {seen}, the one that was read at {known}{lacks}")
     }

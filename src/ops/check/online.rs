@@ -75,6 +75,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         }
     };
     let mut findings = validate::clusters(&inventory);
+    findings.extend(validate::read_only_destinations(plan, &inventory));
     let reached = inventory.clusters().filter(|(_, answers)| answers.is_reached());
     findings.extend(reached.flat_map(|(key, of)| gateway::findings(plan, key, of.round_trip)));
     for ((listed, selected), mut saved) in plan.mirrors.iter().zip(&selected).zip(mirrors) {

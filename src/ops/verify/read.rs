@@ -19,6 +19,7 @@ use crate::admin_client::{
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::v08::CreationTime;
 use crate::ops::clusters::MirrorClusters;
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
@@ -253,7 +254,7 @@ fn identify<'a>(
         let why = match info {
             None => "does not exist".to_owned(),
             Some(info) if info.created_at != created_at => {
-                let [now, then] = [info.created_at, created_at].map(UnixMicros);
+                let [now, then] = [info.created_at, created_at].map(CreationTime);
                 format!("was created {now}, and the position belongs to one created {then}")
             }
             Some(info) if entry.partition >= info.partitions_count => {

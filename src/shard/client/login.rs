@@ -5,6 +5,9 @@
 //! chooses an id and a secret and logs in once. It then *binds* each further socket to the session
 //! by presenting both.
 //!
+//! Iggy 0.8 is recognized by its reply to a newer login, and then gets its own on a new socket.
+//! That is repeated for each connection, because a newer server never answers the old login.
+//!
 //! The numbers of reads have the top bit set, and those of writes do not. Both count up from a
 //! random start, so that a reply meant for another client matches no request.
 
@@ -20,6 +23,8 @@ use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::encode::{Credentials, Envelope, Outgoing, encode_login};
 use crate::iggy_wire::error::{eviction_is_final, eviction_words};
 use crate::iggy_wire::frame::{EvictionHeader, ReplyHeader};
+use crate::iggy_wire::v08::login::Step;
+use crate::iggy_wire::v08::{self, ReplyHead};
 use crate::iggy_wire::v010::{self, BindSecret, Stamps};
 use crate::iggy_wire::{ServerError, WireError};
 use crate::shard::event::ConnFailure;
@@ -44,6 +49,8 @@ pub(crate) struct SessionCache(Rc<RefCell<CachedSessions>>);
 struct CachedSessions {
     /// The protocol version to try first at the next login.
     protocol_to_try_first: Dialect,
+    /// That of the latest login that has succeeded.
+    server_dialect: Option<Dialect>,
     /// Sessions that were not logged out. A new client takes one over, and an ending client adds at
     /// most one.
     orphaned_sessions: Vec<SessionIdentity>,
@@ -87,6 +94,11 @@ impl SessionCache {
     /// Whether the cluster's sessions outlive their sockets.
     pub fn needs_logout(&self) -> bool {
         self.0.borrow().protocol_to_try_first == Dialect::V010
+    }
+
+    /// The server's release, as of the latest login.
+    pub fn server_dialect(&self) -> Option<Dialect> {
+        self.0.borrow().server_dialect
     }
 
     /// The number of sessions that lost connections have left on the server. To log one out, create
@@ -165,6 +177,9 @@ impl LoginState {
             }
             config::Credentials::Token(token) => Credentials::Token(token.clone()),
         };
+        if self.dialect.is_translated() {
+            return Ok((0, v08::login::encode(&credentials, self.dialect)?));
+        }
         if self.dialect == Dialect::V09 {
             self.forget_session();
             return Ok((0, encode_login(&credentials, self.identity.client_id)?));
@@ -282,8 +297,79 @@ impl LoginState {
         };
         self.dialect = other;
         *self.session_cache.0.borrow_mut() =
-            CachedSessions { protocol_to_try_first: other, orphaned_sessions: Vec::new() };
+            CachedSessions { protocol_to_try_first: other, ..CachedSessions::default() };
         HandshakeResult::Repeat
+    }
+
+    /// Makes the next handshake that of Iggy 0.8 or 0.7.
+    pub fn try_old_dialect(&mut self, dialect: Dialect) {
+        self.forget_session();
+        self.dialect = dialect;
+        self.session_cache.0.take();
+    }
+
+    /// Returns to the newer login after an old one has failed, since another server may be next.
+    pub fn leave_old_dialect(&mut self) {
+        if self.dialect.is_translated() {
+            self.dialect = Dialect::default();
+        }
+    }
+
+    /// Handles the `nth` reply to an old handshake. Returns `None` if another one is to come.
+    pub fn handle_old_reply(
+        &mut self,
+        nth: usize,
+        head: ReplyHead,
+        body: &[u8],
+        address: &str,
+    ) -> Option<Result<HandshakeResult, WireError>> {
+        let address = address.to_owned();
+        let refusal = match v08::login::steps(self.dialect).nth(nth)? {
+            _ if head.is_stopping() => ConnFailure::Dial { address, why: "it is stopping".into() },
+            Step::Ping => return None,
+            Step::Login if head.status != 0 => {
+                ConnFailure::Login { address, why: v08::login::describe_refusal(head.status) }
+            }
+            Step::Login if self.dialect == Dialect::V07 => return None,
+            // Only a user with `read_servers` could learn the exact version.
+            Step::Login => return Some(Ok(HandshakeResult::Accepted("0.8.x".to_owned()))),
+            Step::Statistics => return Some(self.handle_old_version(head, body, address)),
+        };
+        Some(Ok(HandshakeResult::Refused(refusal)))
+    }
+
+    /// Handles the statistics of a server that may be Iggy 0.7. Nothing else tells it from 0.6,
+    /// whose messages would be misread.
+    fn handle_old_version(
+        &mut self,
+        head: ReplyHead,
+        statistics: &[u8],
+        address: String,
+    ) -> Result<HandshakeResult, WireError> {
+        if head.status != 0 {
+            let why = format!(
+                "it is Iggy 0.7 or older, and does not tell its version: {}; grant the user \
+                 read_servers, because Iggy 0.6 cannot be read",
+                ServerError { code: head.status }
+            );
+            return Ok(HandshakeResult::Refused(ConnFailure::Login { address, why }));
+        }
+        let version = v08::login::server_version(statistics)?;
+        let Some(dialect) = Dialect::of_old_server(&version) else {
+            let versions = format!(
+                "of Iggy {version}, whose messages have another layout; the oldest server that \
+                 can be read is Iggy 0.7"
+            );
+            let refusal = ConnFailure::UnknownProtocol { address, versions };
+            return Ok(HandshakeResult::Refused(refusal));
+        };
+        self.dialect = dialect;
+        Ok(HandshakeResult::Accepted(version))
+    }
+
+    /// Records the server's release for the connection's owner.
+    pub fn handle_logged_in(&self) {
+        self.session_cache.0.borrow_mut().server_dialect = Some(self.dialect);
     }
 
     /// Forgets the session. The next handshake logs in under a new id.

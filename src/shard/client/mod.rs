@@ -12,6 +12,9 @@
 //! On 0.9 the client has one socket. On 0.10 it has one session with a socket to each node that it
 //! needs, and [`calls`] routes and retries the requests. The node at which the session logged in is
 //! its *home*.
+//!
+//! Iggy 0.8 is treated as 0.9 behind a translator ([`crate::iggy_wire::v08`]). Its replies have a
+//! shorter head, so the host reports them through the methods that are named `handle_old_…`.
 
 mod addresses;
 mod call;
@@ -46,6 +49,7 @@ use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{self, Expected};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::session::MalformedReply;
+use crate::iggy_wire::v08::ReplyHead;
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
@@ -60,7 +64,7 @@ const MAX_SESSION_SILENCE: Duration = Duration::from_secs(25);
 /// How long closing a connection waits for the server to confirm the logout.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reply limit of the requests that the client makes for itself, such as logins and pings.
-const MAX_INTERNAL_REPLY_BYTES: u32 = 64 * 1024;
+pub(crate) const MAX_INTERNAL_REPLY_BYTES: u32 = 64 * 1024;
 /// The largest reply that is read and dropped. A larger one would keep the link busy for longer
 /// than a new connection takes.
 pub(crate) const MAX_SKIPPED_REPLY_BYTES: u32 = 2 << 20;
@@ -195,7 +199,6 @@ impl Client {
 
     /// The server's protocol version. Until the client is up, this is only the one that it tries
     /// first.
-    #[cfg(test)]
     pub fn dialect(&self) -> Dialect {
         self.socket_pool.login.dialect()
     }
@@ -361,6 +364,39 @@ impl Client {
         self.socket_pool.handle_handshake(socket, header, body)
     }
 
+    /// Reports that the server has reacted to the login as Iggy 0.8 or 0.7 does. The host closes
+    /// the socket, and the client opens another for the login of that `dialect`.
+    pub fn handle_old_server(&mut self, socket: SocketId, dialect: Dialect) {
+        self.socket_pool.handle_old_server(socket, dialect);
+    }
+
+    /// Like [`Client::handle_handshake`], while the client's dialect is a translated one.
+    pub fn handle_old_handshake(
+        &mut self,
+        socket: SocketId,
+        head: ReplyHead,
+        body: &[u8],
+    ) -> Result<bool, ConnFailure> {
+        self.socket_pool.handle_old_handshake(socket, head, body)
+    }
+
+    /// Like [`Client::handle_header`], for Iggy 0.8. The body goes to [`Client::handle_old_body`].
+    pub fn handle_old_head(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        head: ReplyHead,
+    ) -> BodyAction {
+        let body = self.socket_pool.handle_old_head(now, socket, head);
+        self.advance(now);
+        body
+    }
+
+    pub fn handle_old_body(&mut self, now: Millis, socket: SocketId, body: Bytes) {
+        self.socket_pool.handle_old_body(socket, body);
+        self.advance(now);
+    }
+
     pub fn handle_opened(&mut self, now: Millis, socket: SocketId, place: Place) {
         self.socket_pool.handle_opened(now, socket, place);
         self.advance(now);
@@ -481,8 +517,9 @@ impl Client {
     /// Enters the phase for the server's dialect, and reports that the connection is up.
     fn handle_logged_in(&mut self, home: LoginNode, server_version: String) {
         let place = home.remote_end.clone();
+        self.socket_pool.login.handle_logged_in();
         self.phase = match self.socket_pool.login.dialect() {
-            Dialect::V09 => ClientPhase::Direct(home.socket),
+            Dialect::V07 | Dialect::V08 | Dialect::V09 => ClientPhase::Direct(home.socket),
             Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
         };
         let is_v010 = matches!(self.phase, ClientPhase::Routed(_));

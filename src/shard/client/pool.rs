@@ -13,14 +13,16 @@ use super::login::{HandshakeResult, LoginState};
 use super::socket::{IncomingReply, OpenSocket, PendingRequest, RawReply, ReplyRecipient};
 use super::{BodyAction, ClientOutput, MAX_INTERNAL_REPLY_BYTES, SocketId, SocketProgress};
 use crate::config::{ClusterPlan, Credentials};
-use crate::iggy_wire::Request;
 use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::{
-    HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ServerHeader,
+    HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ReplyHeader, ServerHeader,
 };
 use crate::iggy_wire::management;
+use crate::iggy_wire::v08::{ReplyHead, Translated, Translator};
 use crate::iggy_wire::v010::{self, Mark};
+use crate::iggy_wire::{Request, WireError};
 use crate::shard::event::{ConnFailure, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
@@ -241,14 +243,46 @@ impl SocketPool {
                 _ => return Ok(false),
             },
         };
+        self.end_handshake(socket, handshake_result)
+    }
+
+    /// Repeats the handshake at the same address, in the protocol of Iggy 0.8 or 0.7.
+    pub fn handle_old_server(&mut self, socket: SocketId, dialect: Dialect) {
+        if let Some(dial) = self.dials.get_mut(&socket).filter(|dial| dial.may_create_session) {
+            self.login.try_old_dialect(dialect);
+            dial.handshake = Handshake::Repeat;
+        }
+    }
+
+    pub fn handle_old_handshake(
+        &mut self,
+        socket: SocketId,
+        head: ReplyHead,
+        body: &[u8],
+    ) -> Result<bool, ConnFailure> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
+        let nth = if let Handshake::PartlyAnswered(count) = dial.handshake { count } else { 0 };
+        let Some(result) = self.login.handle_old_reply(nth, head, body, &dial.address) else {
+            dial.handshake = Handshake::PartlyAnswered(nth + 1);
+            return Ok(false);
+        };
+        self.end_handshake(socket, result)
+    }
+
+    fn end_handshake(
+        &mut self,
+        socket: SocketId,
+        handshake_result: Result<HandshakeResult, WireError>,
+    ) -> Result<bool, ConnFailure> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
         dial.handshake = Handshake::None;
-        let address = address.to_owned();
+        let address = dial.address.to_string();
         let malformed = |why| format!("{address}: the reply to the login is malformed: {why}");
         match handshake_result.map_err(|error| ConnFailure::Protocol(malformed(error)))? {
             HandshakeResult::Accepted(seen) => {
                 self.last_accepting_address = Some(dial.address.clone());
                 let is_allowed = self.cluster.allow_untested_server || !dial.may_create_session;
-                if !is_allowed && !login.dialect().is_tested(&seen) {
+                if !is_allowed && !self.login.dialect().is_tested(&seen) {
                     return Err(ConnFailure::UntestedServer { address, seen });
                 }
                 dial.handshake = Handshake::Accepted(seen);
@@ -267,7 +301,11 @@ impl SocketPool {
         let Handshake::Accepted(server_version) = dial.handshake else {
             unreachable!("a socket is open only after its handshake");
         };
-        self.sockets.insert(socket, OpenSocket::new(now, dial.address, self.login.dialect()));
+        let mut open = OpenSocket::new(now, dial.address, self.login.dialect());
+        if self.login.dialect().is_translated() {
+            open.translator = Some(Box::new(Translator::new(super::node_at(&place))));
+        }
+        self.sockets.insert(socket, open);
         self.socket_events.push_back(SocketEvent::Bound { socket, place, server_version });
     }
 
@@ -283,7 +321,9 @@ impl SocketPool {
         socket: SocketId,
         header: &HeaderBytes,
     ) -> BodyAction {
-        let Some(open) = self.sockets.get_mut(&socket) else { return BodyAction::None };
+        if !self.sockets.contains_key(&socket) {
+            return BodyAction::None;
+        }
         let reply = match ServerHeader::of(header) {
             Ok(ServerHeader::Reply(reply)) => reply,
             Ok(ServerHeader::Eviction(eviction)) => {
@@ -295,9 +335,41 @@ impl SocketPool {
                 return BodyAction::None;
             }
         };
-        let size = reply.size;
         let len = reply.size as usize - HEADER_LEN;
-        match open.handle_header(now, reply, Mark::of(header)) {
+        self.begin_reply(now, socket, reply, Mark::of(header), len)
+    }
+
+    pub fn handle_old_head(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        head: ReplyHead,
+    ) -> BodyAction {
+        let open = self.sockets.get_mut(&socket);
+        let Some(translator) = open.and_then(|open| open.translator.as_mut()) else {
+            return BodyAction::None;
+        };
+        let failure = match translator.handle_head(head) {
+            _ if head.is_stopping() => ConnFailure::Lost("the server is stopping".to_owned()),
+            Ok(reply) => return self.begin_reply(now, socket, reply, None, head.body_len as usize),
+            Err(error) => ConnFailure::Protocol(error.to_string()),
+        };
+        self.fail_socket(socket, failure);
+        BodyAction::None
+    }
+
+    /// Decides what becomes of the `len` bytes that follow the header of a reply.
+    fn begin_reply(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        reply: ReplyHeader,
+        mark: Option<Mark>,
+        len: usize,
+    ) -> BodyAction {
+        let Some(open) = self.sockets.get_mut(&socket) else { return BodyAction::None };
+        let size = reply.size;
+        match open.handle_header(now, reply, mark) {
             IncomingReply::Reply => return BodyAction::Read(len),
             IncomingReply::Start(most) => {
                 let read = len.min(most as usize);
@@ -346,13 +418,33 @@ impl SocketPool {
         self.write_held_reads(socket);
     }
 
+    pub fn handle_old_body(&mut self, socket: SocketId, body: Bytes) {
+        let Some(open) = self.sockets.get_mut(&socket) else { return };
+        let Some(translator) = &mut open.translator else { return };
+        match translator.handle_body(body) {
+            Ok(Translated::Reply { status, body }) => {
+                open.set_reply_status(status);
+                self.handle_body(socket, body);
+            }
+            Ok(Translated::AskAgain(frame)) => {
+                let write = |number| ClientOutput::Write { socket, number, frame };
+                self.outputs.extend(open.reopen_request().map(write));
+            }
+            Err(error) => self.fail_socket(socket, ConnFailure::Protocol(error.to_string())),
+        }
+    }
+
     pub fn handle_closed(&mut self, socket: SocketId, cause: ConnFailure) {
         if let Some(mut dial) = self.dials.remove(&socket) {
             let is_unanswered = matches!(dial.handshake, Handshake::Sent(_));
             if dial.may_create_session && is_unanswered && cause.is_dial_failure() {
                 self.login.handle_handshake_timeout();
             }
-            match dial.handle_failure(cause) {
+            let outcome = dial.handle_failure(cause);
+            if dial.handshake_repeats == 0 {
+                self.login.leave_old_dialect();
+            }
+            match outcome {
                 Ok(()) => self.open_socket(dial),
                 Err(error) => self
                     .socket_events
@@ -420,7 +512,7 @@ impl SocketPool {
 }
 
 /// The most times that the handshake is repeated at one address. There are three reasons to repeat
-/// it: the old session is gone, the server speaks the other protocol version, or the client id is
+/// it: the old session is gone, the server speaks another protocol version, or the client id is
 /// used up.
 const MAX_HANDSHAKE_REPEATS: u32 = 3;
 
@@ -431,6 +523,8 @@ enum Handshake {
     None,
     /// The request with this number awaits its reply. A login has number 0.
     Sent(u64),
+    /// So many requests of an old handshake have their replies.
+    PartlyAnswered(usize),
     /// The server, which has this version, has accepted the handshake.
     Accepted(String),
     /// The handshake failed, but another one may succeed at the same address.

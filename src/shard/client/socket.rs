@@ -25,6 +25,7 @@ use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::ReplyHeader;
 use crate::iggy_wire::management::Expected;
+use crate::iggy_wire::v08::{CreationTimes, Translator};
 use crate::iggy_wire::v010::Mark;
 use crate::shard::event::{ConnFailure, Ticket};
 use crate::shard::wait::WaitId;
@@ -114,6 +115,8 @@ pub(super) struct TimeoutActions {
 pub(super) struct OpenSocket {
     pub address: Arc<str>,
     dialect: Dialect,
+    /// Set if the server is Iggy 0.8. Every request passes through it on its way to the socket.
+    pub translator: Option<Box<Translator>>,
     /// The unanswered requests by request number, which grows in the order in which they were made.
     pending_requests: BTreeMap<u64, PendingRequest>,
     /// The reads that wait for room, each with its number and its frame. The queue is bounded (I5),
@@ -232,6 +235,7 @@ impl OpenSocket {
             self.held_reads.push_back((number, frame, pending));
             return None;
         }
+        let frame = self.translate(frame, &pending);
         self.push(number, pending);
         Some(frame)
     }
@@ -240,8 +244,19 @@ impl OpenSocket {
     pub fn admit_held_read(&mut self) -> Option<(u64, Outgoing)> {
         let has_room = !self.held_reads.is_empty() && self.has_room_for_read();
         let (number, frame, pending) = self.held_reads.pop_front_if(|_| has_room)?;
+        let frame = self.translate(frame, &pending);
         self.push(number, pending);
         Some((number, frame))
+    }
+
+    /// Returns the request as this socket's server expects it.
+    fn translate(&mut self, frame: Outgoing, pending: &PendingRequest) -> Outgoing {
+        let Some(translator) = &mut self.translator else { return frame };
+        let times = match pending.recipient {
+            ReplyRecipient::Query(_) => CreationTimes::AsReported,
+            _ => CreationTimes::StandIns,
+        };
+        translator.translate_request(&frame, pending.reply_limit, times)
     }
 
     /// A few reads always have room, so that a steady stream of sends cannot hold them up forever.
@@ -341,6 +356,22 @@ impl OpenSocket {
             .then(|| self.dialect.records_at())
     }
 
+    /// Replaces the status of the reply whose header came last.
+    pub fn set_reply_status(&mut self, status: u32) {
+        self.incoming_reply_header.iter_mut().for_each(|(header, _)| header.status = status);
+    }
+
+    /// Drops the reply whose header came last, because its request is written again. Returns the
+    /// number of that request.
+    pub fn reopen_request(&mut self) -> Option<u64> {
+        let (header, _) = self.incoming_reply_header.take()?;
+        if let Some(pending) = self.pending_requests.get_mut(&header.request) {
+            pending.is_reply_arriving = false;
+            pending.write_progress = WriteProgress::Queued;
+        }
+        Some(header.request)
+    }
+
     /// Completes the reply whose header came last, and ends its request.
     pub fn handle_body(&mut self, body: Bytes) -> Option<RawReply> {
         let (header, mark) = self.incoming_reply_header.take()?;
@@ -378,6 +409,10 @@ impl OpenSocket {
     /// answered first. Their timeout starts once more, and from then on only their own bytes
     /// restart it. Otherwise steady traffic would hide a reply that never comes.
     fn mark_reads_overtaken(&mut self, number: u64) {
+        // Iggy 0.8 answers in the order of the writes, in which a repeated request comes late.
+        if self.translator.is_some() {
+            return;
+        }
         for (_, pending) in self.pending_requests.range_mut(..=number) {
             if !pending.is_send() && !pending.is_later_request_answered {
                 pending.is_later_request_answered = true;
@@ -427,7 +462,7 @@ impl OpenSocket {
     /// the server's limit may be shorter than the default.
     fn next_idle_ping_at(&self, idle_ping: Duration) -> Option<Millis> {
         match self.dialect {
-            Dialect::V09 => self
+            Dialect::V07 | Dialect::V08 | Dialect::V09 => self
                 .pending_requests
                 .is_empty()
                 .then(|| self.last_received_at + idle_ping.max(IDLE_PING)),

@@ -21,13 +21,13 @@ use super::dial::ConnTask;
 use super::frames::Frame;
 use super::intake::Intake;
 use super::log_limit::LogLimit;
+use super::login::LoginExchange;
 use super::meter::{METER_INTERVAL, SocketMeter};
 use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::stream::Stream;
 use super::{tcp, traffic};
 use crate::config::{ClusterPlan, Credentials};
-use crate::gateway::handshake;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::Call;
@@ -35,7 +35,6 @@ use crate::pacing::is_bulk;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{
     Client, ClientOptions, ClientOutput, SessionCache, SocketId, SocketProgress,
-    parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Input, Ticket};
 use crate::shard::mirror::copying::bottleneck::TcpCounters;
@@ -369,45 +368,14 @@ async fn log_in_socket(
         let frame =
             shared.with_client(|client, _| client.encode_handshake(socket.id, credentials))?;
         traffic::write_frame(stream, frame).await.map_err(lost)?;
-        let mut intake = Intake::default();
-        loop {
-            let header = intake.header(stream).await;
-            let header = header.map_err(|error| {
-                other_service(address, intake.unconsumed()).unwrap_or_else(|| {
-                    ConnFailure::Lost(format!(
-                        "{address} closed the connection without answering the login ({error}); \
-                         either this is not Iggy's TCP port, or the server behind it is down, or \
-                         it is Iggy 0.8 or older, which is not supported"
-                    ))
-                })
-            })?;
-            let (header, len) = parse_handshake_header(address, &header)
-                .map_err(|error| other_service(address, &header).unwrap_or(error))?;
-            let body = intake.body(stream, len, |_| ()).await.map_err(lost)?;
-            if shared
-                .with_client(|client, _| client.handle_handshake(socket.id, header, body.into()))?
-            {
-                return Ok(intake);
-            }
-        }
+        let mut exchange = LoginExchange { shared, id, address, stream, intake: Intake::default() };
+        exchange.read_replies().await?;
+        Ok(exchange.intake)
     };
     let needs_turn = &|credentials: &Credentials| {
         shared.with_client(|client, _| client.needs_login_pacing(credentials))
     };
     Connector { task: &socket.task, cluster, resolver, needs_turn }.open(address, log_in).await
-}
-
-/// Recognizes the two services that are most often mistaken for Iggy's TCP port, by the start of
-/// their answer to a login.
-fn other_service(address: &str, answer: &[u8]) -> Option<ConnFailure> {
-    let service = if answer.starts_with(handshake::MAGIC) {
-        "a `tidegate gateway`; give it as the cluster's `gateway`, and Iggy's own port as `address`"
-    } else if answer.starts_with(b"HTTP/") {
-        "an HTTP server; Iggy's TCP port is 8090 by default"
-    } else {
-        return None;
-    };
-    Some(ConnFailure::Protocol(format!("{address} is not Iggy's TCP port, but that of {service}")))
 }
 
 async fn run_timer(shared: Rc<ConnState>) {

@@ -35,9 +35,8 @@ use crate::shard::event::{ConnFailure, Place, TlsFault};
 /// A connect that fails later than this had no answer from the node. For a host that is off, the
 /// kernel gives up after 3 s, which is within `connect_timeout`.
 const SLOW: Duration = Duration::from_secs(1);
-/// The likely causes if a server accepts the connection and does not answer the login.
-const SILENT_LOGIN: &str =
-    "the server is stalled or overloaded, or it is Iggy 0.8 or older, which is not supported";
+/// The likely cause if a server accepts the connection and does not answer the login.
+const SILENT_LOGIN: &str = "the server is stalled or overloaded";
 
 /// Opens streams to the nodes of one cluster.
 pub(super) struct Connector<'a> {

@@ -10,6 +10,7 @@ use monoio::buf::SliceMut;
 use monoio::io::AsyncReadRent;
 
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes};
+use crate::iggy_wire::v08::ReplyHead;
 
 /// The size of the buffer through which headers and short bodies are read.
 const HEADER_BUFFER_LEN: usize = 4096;
@@ -34,6 +35,29 @@ impl Intake {
             }
             self.read_more(stream).await?;
         }
+    }
+
+    /// Waits for the next `N` bytes, which must be fewer than a header, without consuming them.
+    pub(super) async fn peek<const N: usize>(
+        &mut self,
+        stream: &mut impl AsyncReadRent,
+    ) -> io::Result<[u8; N]> {
+        loop {
+            if let Some(bytes) = self.unconsumed().first_chunk::<N>() {
+                return Ok(*bytes);
+            }
+            self.read_more(stream).await?;
+        }
+    }
+
+    /// Reads the head of a reply of Iggy 0.8.
+    pub(super) async fn old_head(
+        &mut self,
+        stream: &mut impl AsyncReadRent,
+    ) -> io::Result<ReplyHead> {
+        let head = self.peek(stream).await?;
+        self.consumed += head.len();
+        Ok(ReplyHead::read(&head))
     }
 
     /// The bytes that have arrived and are not consumed, such as the start of a header.

@@ -25,6 +25,7 @@ use super::clock::Clock;
 use super::resolve::{DialOrder, Resolver};
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::decode::MOST_NODES;
+use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
@@ -234,6 +235,11 @@ impl SharedLink {
     /// Whether a session stays on the server if the process ends without [`SharedLink::close`].
     pub fn needs_logout(&self) -> bool {
         self.session_cache.needs_logout()
+    }
+
+    /// The server's release, or `None` before the first login.
+    pub fn server_dialect(&self) -> Option<Dialect> {
+        self.session_cache.server_dialect()
     }
 
     /// Logs in before the first call. A failure is left for the calls to find and report.

@@ -33,6 +33,7 @@ pub mod intake;
 pub mod limits;
 pub mod link;
 pub(crate) mod log_limit;
+mod login;
 pub(crate) mod meter;
 pub(crate) mod notify;
 mod packing;

@@ -68,6 +68,10 @@ impl Stream {
         self.requests = Some(Box::new(BlockWriter::new(Direction::Requests, format, fd)));
     }
 
+    pub(super) fn has_gateway(&self) -> bool {
+        self.replies.is_some()
+    }
+
     /// Calls `listener` whenever bytes arrive from a gateway. A read returns nothing until a whole
     /// block is there, which on a slow link would look like a silent server.
     pub(super) fn on_arrival(&mut self, listener: impl Fn() + 'static) {

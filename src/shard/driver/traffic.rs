@@ -17,9 +17,9 @@ use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
 use super::stream::{Stream, StreamWriter};
 use super::{duplex, tcp};
-use crate::iggy_wire::Verify;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
+use crate::iggy_wire::{Verify, v08};
 use crate::shard::client::BodyAction;
 use crate::shard::event::ConnFailure;
 
@@ -46,8 +46,13 @@ async fn read_all(
     stream: &mut impl AsyncReadRent,
     mut intake: Intake,
 ) {
+    let is_translated = shared.with_client(|client, _| client.dialect().is_translated());
     while !socket.task.is_ending() {
-        if let Err(error) = read_one(shared, socket, stream, &mut intake).await {
+        let outcome = match is_translated {
+            true => read_one_old(shared, socket, stream, &mut intake).await,
+            false => read_one(shared, socket, stream, &mut intake).await,
+        };
+        if let Err(error) = outcome {
             shared.read_tcp_counters(socket);
             socket.task.fail(ConnFailure::Lost(error.to_string()));
         }
@@ -96,6 +101,31 @@ async fn read_one(
         }
         BodyAction::Discard(len) => intake.discard(stream, len, progress).await?,
         BodyAction::None => {}
+    }
+    Ok(())
+}
+
+/// Like [`read_one`], for Iggy 0.8.
+async fn read_one_old(
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
+    stream: &mut impl AsyncReadRent,
+    intake: &mut Intake,
+) -> io::Result<()> {
+    let id = socket.id;
+    let head = intake.old_head(stream).await?;
+    let progress = |_| shared.with_client(|client, now| client.handle_body_progress(now, id));
+    let body = shared.with_client(|client, now| client.handle_old_head(now, id, head));
+    shared.count_frame(socket, v08::HEAD_LEN + head.body_len as usize);
+    shared.report_round_trip(socket);
+    match body {
+        BodyAction::Read(len) => {
+            let body = intake.body(stream, len, progress).await?;
+            shared.with_client(|client, now| client.handle_old_body(now, id, body.into()));
+        }
+        BodyAction::Discard(len) => intake.discard(stream, len, progress).await?,
+        // Only a long poll is read in part, and this server has none.
+        BodyAction::Start { .. } | BodyAction::None => {}
     }
     Ok(())
 }

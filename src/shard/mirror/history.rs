@@ -14,6 +14,7 @@ use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use super::topic::UpstreamTopic;
 use crate::batch::{Fingerprint, TopicName};
 use crate::config::OnHistoryChanged;
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, TopicInfo};
 use crate::ingest::history::{end_of_log_shown, fingerprint, is_from_deleted_topic};
 use crate::ingest::log_identity::{
@@ -28,7 +29,7 @@ use crate::statefile::balanced_acks::{SavedLog, short_fingerprint};
 use crate::statefile::control::StopCause;
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 use crate::status::reason::{self, Reason};
-use crate::time::{Millis, UnixMicros};
+use crate::time::Millis;
 
 /// The source's `on_history_changed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,8 +326,8 @@ impl UpstreamHistory {
                 "upstream topic {} was created at {}, the saved position belongs to the one \
                  created at {}",
                 self.node.topic,
-                UnixMicros(seen),
-                UnixMicros(saved)
+                CreationTime(seen),
+                CreationTime(saved)
             );
             self.apply_policy(checkpoint, reason::HISTORY_CHANGED, detail, None)?;
             // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
@@ -598,12 +599,18 @@ impl UpstreamHistory {
             return Break(FeedTransition::ResumeAgain);
         }
         self.judge.clear();
-        let detail = format!(
-            "{detail}; upstream topic {} is still the one created at {}: it lost messages that \
-             were copied, in a crash or a purge",
-            self.node.topic,
-            UnixMicros(checkpoint.state_entry().upstream_created_at)
-        );
+        let topic = &self.node.topic;
+        let created_at = CreationTime(checkpoint.state_entry().upstream_created_at);
+        let detail = match created_at.is_stand_in() {
+            true => format!(
+                "{detail}; upstream topic {topic} lost messages that were copied, in a crash, a \
+                 purge or a recreation, which look alike on Iggy 0.8"
+            ),
+            false => format!(
+                "{detail}; upstream topic {topic} is still the one created at {created_at}: it \
+                 lost messages that were copied, in a crash or a purge"
+            ),
+        };
         self.accounts.close_purged(checkpoint, ctx, &self.topic);
         self.apply_loss_policy(checkpoint, detail)?;
         Break(FeedTransition::ResumeAgain)
@@ -771,7 +778,7 @@ pub(crate) fn describe_older_topic(side: &str, topic: &TopicName, seen: u64, kno
     format!(
         "{side} topic {topic} is shown as created at {}, the one created at {} was \
          seen before",
-        UnixMicros(seen),
-        UnixMicros(known)
+        CreationTime(seen),
+        CreationTime(known)
     )
 }

@@ -20,6 +20,10 @@ variants! {
         "the TLS handshake with the broker fails" =>
         "correct the broker's certificate or the files in tls; the daemon retries",
         "correct broker_url, and <reload>";
+    /// [`UNKNOWN_PROTOCOL`] for a server that is understood, but cannot be written to.
+    READ_ONLY_SERVER = UNKNOWN_PROTOCOL,
+        "a source must write to Iggy 0.8 or older, which Tidegate can only read" =>
+        "name a cluster of Iggy 0.9 or 0.10 in [sources.<source>], and <reload>";
     /// [`UPSTREAM_UNREACHABLE`] while the cluster is healthy, which is no reason for a failover.
     NODE_UNREACHABLE = UPSTREAM_UNREACHABLE,
         "the daemon cannot reach a node of <from>, but a majority answered when last asked" =>

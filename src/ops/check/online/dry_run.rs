@@ -16,6 +16,7 @@ use crate::config::{
 use crate::control::provision::options::{Difference, differences};
 use crate::control::provision::preview::{Preview, Start};
 use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::exit::Exit;
 use crate::ops::finding::Finding;
@@ -80,6 +81,9 @@ pub(crate) async fn ask(
     let inventory = Inventory::take(&alone, positions).await.map_err(local)?;
     if let Some(finding) = validate::clusters(&inventory).iter().find(|it| it.class.is_wrong()) {
         return Err(peer(format!("{}: {}", finding.subject, finding.seen)));
+    }
+    if inventory.reached(&listed.to.key).is_some_and(|answers| answers.is_read_only) {
+        return Err(peer(format!("cluster {}: {READ_ONLY_REASON}", listed.to.key)));
     }
     let plan = &selected.plan;
     let options = config.mirror_options(&listed.key);

@@ -21,6 +21,7 @@ use crate::admin_client::{
 use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, Partitions};
 use crate::control::provision::mark::{self, Origin};
+use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
@@ -80,6 +81,8 @@ pub(super) struct ClusterAnswers {
     /// For a missing upstream topic, the existing one with the nearest name.
     similar: BTreeMap<TopicName, TopicName>,
     pub has_gateways: bool,
+    /// Whether it is Iggy 0.8 or older.
+    pub is_read_only: bool,
     /// The origins that those topics are marked as copies of, as far as they could be read.
     pub marks: BTreeMap<TopicName, BTreeSet<Origin>>,
     /// The logs of the partitions that have a saved position.
@@ -270,6 +273,7 @@ async fn ask_cluster(
         answers.addresses.push((address.clone(), error));
     }
     let Some(mut client) = usable else { return answers };
+    answers.is_read_only = client.link().server_dialect().is_some_and(Dialect::is_translated);
     answers.round_trip = client.link().round_trip().unwrap_or_default();
     if client.nodes().await.is_ok_and(|nodes| nodes.are_several()) {
         client.close().await;

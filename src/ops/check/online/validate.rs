@@ -7,12 +7,14 @@ use super::LISTED_TOPICS;
 use super::inventory::{ClusterAnswers, Inventory, ObservedLog, TopicLookup, by_topic, log_at};
 use crate::batch::TopicName;
 use crate::config::{
-    DeliveryPlan, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
+    Config, DeliveryPlan, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
 use crate::control::provision::mark::{self, Origin};
 use crate::control::provision::options::options_for;
+use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::ops::finding::{Class, Finding};
 use crate::shard::event::ConnFailure;
@@ -64,6 +66,20 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
     findings
 }
 
+/// Reports the sources whose destination can only be read.
+pub(super) fn read_only_destinations(config: &Config, inventory: &Inventory) -> Vec<Finding> {
+    let mirrors = config.mirrors.iter().map(|it| (&it.key, &it.to.key));
+    let routed = config.routed.iter().map(|it| (&it.delivery.key, &it.delivery.to.key));
+    let is_read_only = |cluster: &str| inventory.reached(cluster).is_some_and(|it| it.is_read_only);
+    let finding = |(source, cluster)| {
+        let seen = format!("writes to cluster {cluster}: {READ_ONLY_REASON}");
+        let expected = "a destination that runs Iggy 0.9 or 0.10";
+        let advice = "name such a cluster in `to`";
+        Finding::new(Class::Peer, format!("sources.{source}"), seen, expected, advice)
+    };
+    mirrors.chain(routed).filter(|(_, cluster)| is_read_only(cluster)).map(finding).collect()
+}
+
 fn is_passed_over(error: &ConnFailure) -> bool {
     !matches!(
         error,
@@ -87,7 +103,7 @@ fn unusable(subject: &str, answers: &ClusterAnswers, error: &ConnFailure) -> Fin
             },
         ),
         ConnFailure::UnknownProtocol { .. } => (
-            "a server of version 0.9.x or 0.10.x",
+            "a server of version 0.9.x or 0.10.x, or 0.8.x without a gateway",
             "run such a server, or a release of Tidegate that speaks the server's protocol",
         ),
         ConnFailure::Login { .. } => (
@@ -342,8 +358,8 @@ impl<'a> TopicValidator<'a> {
         if let Some(known) = known.find(|known| *known != info.created_at) {
             let seen = format!(
                 "was created at {}, the saved positions belong to a topic created at {}",
-                UnixMicros(info.created_at),
-                UnixMicros(known)
+                CreationTime(info.created_at),
+                CreationTime(known)
             );
             return self.history_changed(seen, "the topic that was copied", policy.into());
         }
