@@ -190,7 +190,8 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             let first = self.read_one(PollFrom::First, PollFrom::First).await?;
             self.tally.before_start = self.span.from.saturating_sub(first.originals.start());
         }
-        self.earlier = EarlierMessages::read(self.logs, self.span, self.message_bytes).await?;
+        self.earlier =
+            EarlierMessages::read(self.logs, self.span, self.entry, self.message_bytes).await?;
         loop {
             let from = self.options.from.clamp(self.span.from, self.span.to);
             self.tally.before_since += from - self.span.from;

@@ -23,6 +23,7 @@ impl EarlierMessages {
     pub async fn read(
         logs: &ComparedLogs<'_, impl LogReader>,
         span: OffsetSpan,
+        entry: &FeedState,
         message_bytes: u64,
     ) -> Result<EarlierMessages, AdminError> {
         let start = span.downstream(span.from);
@@ -33,7 +34,11 @@ impl EarlierMessages {
             let message = reply.message().filter(|message| message.offset < limit)?;
             Some((message.offset, fingerprint(&message)))
         };
-        let before = [span.from.saturating_sub(1), start - 1].map(PollFrom::Offset);
+        // A message that the mirror has skipped has no copy, and may be unreadable.
+        let previous = span.from.saturating_sub(1);
+        let is_skipped = entry.gaps.iter().any(|gap| (gap.first..=gap.last).contains(&previous));
+        let before = [if is_skipped { span.from } else { previous }, start - 1];
+        let before = before.map(PollFrom::Offset);
         let before = logs.read(before, 1, message_bytes).await?;
         let last = below(&before.copies, start);
         // A rebuilt position begins within a copy, so both sides have the same message before it.
