@@ -72,14 +72,15 @@ reasons! {
         "a server refuses the login" =>
         "correct the credentials in the configuration, and <reload>",
         "create or correct the user on that server; the daemon retries";
-    /// The Iggy server is neither 0.9.x nor 0.10.x. Read its release notes before you set
+    /// The Iggy server is not 0.8.x, 0.9.x or 0.10.x. Read its release notes before you set
     /// `allow_untested_server`.
     UNTESTED_SERVER = Degraded "untested_server",
         "Tidegate was not tested with this version of Iggy" =>
         "run a 0.9.x or 0.10.x server",
         "read the server's release notes, then set allow_untested_server = true on the cluster, \
          and <reload>";
-    /// The server accepts neither protocol 0.11.0 nor 0.12.2; `detail` names the server's protocol.
+    /// Tidegate does not speak the server's protocol, or the server is
+    /// [Iggy 0.8](iggy-servers.md#iggy-08) in a role that it cannot have. `detail` says which.
     UNKNOWN_PROTOCOL = Degraded "unknown_protocol",
         "the server speaks a protocol that this release does not know" =>
         "run a 0.9.x or 0.10.x server",
