@@ -6,6 +6,7 @@
 //! part of it is in a submodule named `fuzz` there.
 
 mod gateway;
+mod old_server;
 pub(crate) mod payloads;
 mod sources;
 mod stored;
@@ -33,8 +34,10 @@ pub const TARGETS: [Target; 9] = [
 
 /// Every target.
 fn targets() -> impl Iterator<Item = Target> {
-    let others: [Target; 1] =
-        [("table_templates", templates::destination, templates::destination_seeds)];
+    let others: [Target; 2] = [
+        ("table_templates", templates::destination, templates::destination_seeds),
+        ("iggy_0_8_replies", old_server::replies, old_server::replies_seeds),
+    ];
     TARGETS.into_iter().chain(others)
 }
 

@@ -86,3 +86,8 @@ fn gateway_handshake() {
 fn table_templates() {
     fuzz("table_templates");
 }
+
+#[test]
+fn iggy_0_8_replies() {
+    fuzz("iggy_0_8_replies");
+}

@@ -157,7 +157,7 @@ fn put_record(reply: &mut Vec<u8>, partition: u32, messages: &[Message<'_>], che
         base_offset: first.offset,
         base_timestamp: first.appended_at,
         origin_timestamp: first.origin_time,
-        batch_length: (BATCH_HEADER_LEN + frames_len) as u64,
+        batch_length: u64::try_from(BATCH_HEADER_LEN + frames_len).unwrap_or(u64::MAX),
         batch_checksum: 0,
         message_count: u32::try_from(messages.len()).unwrap_or(u32::MAX),
     };

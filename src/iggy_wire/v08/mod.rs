@@ -14,6 +14,8 @@ pub(crate) mod login;
 mod messages;
 mod poll;
 mod rows;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
 

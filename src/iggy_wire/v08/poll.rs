@@ -92,7 +92,8 @@ impl Poll {
             self.value -= 1;
             return Ok(Translated::AskAgain(self.encode()));
         }
-        found.retain(|message| Some(message.appended_at) >= self.wanted_time);
+        let too_early = found.iter().take_while(|it| Some(it.appended_at) < self.wanted_time);
+        found.drain(..too_early.count());
         checksums.learn_from(&found);
         let checksums = if self.is_first_damaged { Checksums::Valid } else { *checksums };
         let room = self.reply_limit.saturating_sub(HEADER_LEN);

@@ -1,4 +1,5 @@
-//! Translates the rows that describe streams, topics, partitions and users.
+//! Translates the rows that describe streams, topics, partitions and users. Iggy 0.9 has no
+//! `replicas`, and has blocks of options after each name.
 //!
 //! ```text
 //! stream     id:4 | created:8 | topics:4 size:8 messages:8 | name:1+n
@@ -7,8 +8,6 @@
 //! partition  id:4 | created:8 | segments:4 current:8 size:8 messages:8
 //! user       id:4 created:8 status:1 | name:1+n
 //! ```
-//!
-//! Iggy 0.9 has no `replicas`, and has blocks of options after each name.
 //!
 //! Iggy 0.8 changes every creation time at its first restart, by more than a recreation can take.
 //! The times are therefore replaced by a *stand-in*, which depends only on the names. A recreated

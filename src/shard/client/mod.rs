@@ -11,10 +11,8 @@
 //!
 //! On 0.9 the client has one socket. On 0.10 it has one session with a socket to each node that it
 //! needs, and [`calls`] routes and retries the requests. The node at which the session logged in is
-//! its *home*.
-//!
-//! Iggy 0.8 is treated as 0.9 behind a translator ([`crate::iggy_wire::v08`]). Its replies have a
-//! shorter head, so the host reports them through the methods that are named `handle_old_…`.
+//! its *home*. Iggy 0.8 counts as 0.9 behind a translator ([`crate::iggy_wire::v08`]), and the host
+//! reports its replies through the methods that are named `handle_old_…`.
 
 mod addresses;
 mod call;

@@ -25,6 +25,7 @@ mod majority;
 mod node_status;
 mod nodes;
 mod offsets;
+mod old_server;
 mod outage;
 mod overlap;
 mod patterns;
