@@ -205,12 +205,17 @@ impl Rig {
     fn step(&mut self) -> Result<(), SourceError> {
         self.now.0 += 20;
         self.answer_next()?;
+        self.save_if_wanted()?;
+        self.poll()?;
+        self.grant_reads();
+        Ok(())
+    }
+
+    fn save_if_wanted(&mut self) -> Result<(), SourceError> {
         if std::mem::take(&mut self.is_saving) {
             self.saved = Some(self.source.checkpoint());
             self.call(|source, cx| source.handle_event(cx, SourceEvent::Saved))?;
         }
-        self.poll()?;
-        self.grant_reads();
         Ok(())
     }
 
@@ -358,10 +363,16 @@ fn one_distant_partition_is_read_over_several_connections_and_each_message_only_
         let mut rig = Rig::new(keys, 1);
         rig.write(0, 20_000, 1000);
         let mut rng = fastrand::Rng::with_seed(1);
+        // New requests leave as soon as the answers are used, so that the link is never idle.
         for _ in 0..150 {
+            rig.now.0 += 40;
             rng.shuffle(rig.asked.make_contiguous());
-            rig.round_trip();
+            (0..rig.asked.len()).for_each(|_| rig.answer_next().unwrap());
+            rig.save_if_wanted().unwrap();
+            rig.poll().unwrap();
+            rig.grant_reads();
             rig.append_all_answers();
+            rig.ack();
         }
         assert!(rig.delivered.iter().copied().eq(1..=20_000), "{}", rig.delivered.len());
         assert!(lanes.contains(&rig.lanes), "{}", rig.lanes);

@@ -122,10 +122,10 @@ fn a_quiet_stream_costs_summaries_and_a_rare_listing_and_is_still_seen() {
 
 #[test]
 fn a_topic_that_is_busy_when_its_watch_begins_is_not_taken_for_idle() {
-    let mut rig = Rig { round_trip: 1, ..Rig::new(1, 1, false) };
+    let mut rig = Rig { round_trip: 1, in_flight: VecDeque::new(), ..Rig::new(1, 1, false) };
     rig.watcher = TopicWatcher::new(IdlePace::default());
     rig.watcher.watch(&name(0));
-    rig.run(IdlePace::default().watch_pause().as_millis() as u64 / 2, |_| Some((0, 0)));
+    rig.run(IdlePace::default().interval().as_millis() as u64 / 2, |_| Some((0, 0)));
     assert!(rig.changes.len() > 1, "{:?}", rig.changes);
 }
 

@@ -199,10 +199,16 @@ fn random_losses_lead_to_all_connections_in_every_layout_and_the_link_is_not_bla
 fn a_full_link_that_drops_packets_instead_of_queueing_them_keeps_no_further_connection() {
     let mut path = path(Read, 50.0, 60.0);
     path.link.is_policed = true;
-    let mut model = Model::new(path, 1);
-    model.run(20.0);
-    let figures = model.run(5.0);
-    assert!(figures.ours > 0.88 && figures.most_connections <= 4, "{figures:?}");
+    for seed in 1..=5 {
+        let mut model = Model::new(path, seed);
+        model.run(10.0);
+        let periods = Vec::from_iter((0..50).map(|_| model.run(2.0)));
+        // A burst can pass for a change of the rate, which doubles the number for a few seconds.
+        let raised = periods.iter().filter(|it| it.most_connections > 4).count();
+        let is_bounded = periods.iter().all(|it| it.most_connections <= 8);
+        let share = periods.iter().map(|it| it.ours).sum::<f64>() / 50.0;
+        assert!(raised <= 5 && is_bounded && share > 0.88, "seed {seed}: {periods:?}");
+    }
 }
 
 #[test]
