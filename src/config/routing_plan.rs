@@ -96,7 +96,7 @@ pub struct AdmissionPlan {
     pub entries: Vec<DestinationPattern>,
     /// Most live destinations, whatever the mode. Default 256.
     pub max_destinations: u32,
-    /// Most sends outstanding at once. Default 16.
+    /// Most sends outstanding at once. Default 64.
     pub max_concurrent_destinations: u32,
     /// What happens to a message whose destination is not admitted.
     pub on_failure: OnAdmissionFailure,

@@ -72,7 +72,7 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         mode,
         entries: entries?,
         max_destinations: number("max_destinations", MAX_DESTINATIONS, usual_limit),
-        max_concurrent_destinations: number("max_concurrent_destinations", MAX_CONCURRENT, 16),
+        max_concurrent_destinations: number("max_concurrent_destinations", MAX_CONCURRENT, 64),
         on_failure,
         written_by_operator: section.has("on_admission_failure"),
         dead_letter: dead_letter.flatten(),

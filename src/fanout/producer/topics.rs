@@ -22,6 +22,8 @@ use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
 const MAX_BACKOFF_DOUBLINGS: u32 = 16;
+/// A server creates topics one at a time, so more lookups and creations would only wait there.
+const MAX_OUTSTANDING_LOOKUPS: usize = 16;
 /// The longest delay before a lookup is retried, if it failed for a reason such as a lost
 /// connection that says nothing about the topic.
 const MAX_TRANSIENT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -176,9 +178,8 @@ impl TopicLookups {
         {
             return Some(request);
         }
-        if self.outstanding_count()
-            >= self.plan.routing.admission.max_concurrent_destinations as usize
-        {
+        let configured = self.plan.routing.admission.max_concurrent_destinations as usize;
+        if self.outstanding_count() >= configured.min(MAX_OUTSTANDING_LOOKUPS) {
             return None;
         }
         let now = cx.now;
