@@ -7,8 +7,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
     Exit, check, config_command, cutover, dead_letters, failback, gateway, help, iggy_connectors,
-    log, loopback, manual, plan, plugin, prune, remote, report, route, run, source_argument, state,
-    tail, verify,
+    log, loopback, manual, migrate, plan, plugin, prune, remote, report, route, run,
+    source_argument, state, tail, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -54,6 +54,9 @@ enum TopLevelCommand {
     Loopback(loopback::BrokerArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),
+    /// Move the topics and consumer offsets of a running cluster to a new one, as for an upgrade of
+    /// Iggy; needs no configuration file
+    Migrate(migrate::MigrateArgs),
     /// Show what the mirrors would create, change and copy; change nothing
     Plan(plan::PlanArgs),
     /// Run a plug-in for the daemon
@@ -134,6 +137,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         TopLevelCommand::Gateway(args) => args.run(),
         TopLevelCommand::Loopback(args) => args.run(),
         TopLevelCommand::Man(args) => manual::man(&args, command_line()),
+        TopLevelCommand::Migrate(args) => migrate::run(&args),
         TopLevelCommand::Plan(args) => plan::run(&args),
         TopLevelCommand::PluginHost(args) => plugin::host(&args, level),
         TopLevelCommand::Prune(args) => report::exit_or_fail(json, prune::run(&args)),

@@ -6,7 +6,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Subcommand};
 
@@ -85,10 +84,7 @@ fn sizing_comment(plan: &Config) -> String {
 
 /// Sets a random admin token, in place of the first one that is commented out.
 fn with_token(starter: &str) -> Result<String, String> {
-    let random = ring::rand::generate::<[u8; 24]>(&ring::rand::SystemRandom::new());
-    let bytes =
-        random.map_err(|_| "the system gives no random bytes for the admin token")?.expose();
-    let token = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes);
+    let token = config::new_admin_token()?;
     Ok(starter.replacen("# token = ", &format!("token = \"{token}\"  # or "), 1))
 }
 

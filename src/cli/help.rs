@@ -11,6 +11,7 @@ const NAME_WIDTH: usize = 16;
 /// An entry stands for a command with all its subcommands.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["config init", "check", "run", "status"]),
+    ("Upgrade Iggy", &["migrate"]),
     ("Look at messages", &["tail", "topics", "dead-letters", "route explain"]),
     ("Operate a running daemon", &["top", "pause", "resume", "restart", "reload", "snapshot"]),
     ("Compare clusters and fail over", &["plan", "verify", "cutover", "failback", "prune"]),
@@ -69,6 +70,16 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
             ("Route a webhook", r#"route explain hooks --payload '{"type":"signup"}'"#),
         ],
     ),
+    (
+        "migrate",
+        &[
+            (
+                "Copy a cluster while its clients keep running; repeat at will",
+                "migrate --from iggy://user:password@old:8090 --to iggy://user:password@new:8090",
+            ),
+            ("After the clients have stopped, copy the rest and cut over", "migrate --finish"),
+        ],
+    ),
     ("plan", &[("See what the mirror dr would create and copy", "plan dr")]),
     (
         "verify",
@@ -108,6 +119,7 @@ const SYNONYMS: &[(&[&str], &str)] = &[
         "`tidegate cutover SOURCE` fails over to a mirror's destination; try --dry-run first",
     ),
     (&["init"], "`tidegate config init --kind KIND` writes a configuration"),
+    (&["upgrade"], "`tidegate migrate` moves a cluster to a new one"),
     (&["validate"], "`tidegate check` tests the configuration"),
     (&["start", "serve"], "`tidegate run` starts the daemon"),
 ];

@@ -23,6 +23,7 @@ pub mod loopback;
 mod manual;
 #[cfg(test)]
 mod manual_tests;
+mod migrate;
 mod panics;
 mod plan;
 mod plugin;

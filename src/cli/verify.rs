@@ -97,7 +97,7 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
 }
 
 /// It is drawn on standard error, and only if that is a terminal.
-fn progress_bar(is_hidden: bool) -> ProgressBar {
+pub(super) fn progress_bar(is_hidden: bool) -> ProgressBar {
     let template = "{wide_bar} {human_pos}/{human_len} messages, {eta} left";
     let style = ProgressStyle::with_template(template).expect("a valid template");
     if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(0).with_style(style) }

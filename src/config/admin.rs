@@ -18,7 +18,7 @@ use crate::secret::Secret;
 const LISTEN_EXPECTED: &str =
     "a loopback address and port, such as \"127.0.0.1:8099\", or \"unix:/path\"";
 /// `sockaddr_un` holds a path of at most 108 bytes.
-const LONGEST_SOCKET_PATH: usize = 100;
+pub(crate) const LONGEST_SOCKET_PATH: usize = 100;
 
 /// `listen` of `[admin]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +128,13 @@ pub(super) fn read_tls(root: &Section<'_>, listen: Option<&Listen>) -> Option<Tl
         admin.fail("tls", words("tls on a Unix socket", "an address and a port in listen", advice));
     }
     files
+}
+
+/// A random token for the admin interface of a new configuration.
+pub(crate) fn new_admin_token() -> Result<String, String> {
+    let random = ring::rand::generate::<[u8; 24]>(&ring::rand::SystemRandom::new());
+    let bytes = random.map_err(|_| "the system gives no random bytes for the admin token")?;
+    Ok(base64::Engine::encode(&base64::engine::general_purpose::URL_SAFE_NO_PAD, bytes.expose()))
 }
 
 fn read_listen(section: &Section<'_>) -> Option<Listen> {

@@ -72,13 +72,27 @@ impl Config {
         credentials: bool,
         directions: Directions<'_>,
     ) -> Result<Config, ConfigErrors> {
-        let service = Service::of_this_process();
         if let Some(file) = unmarked(path) {
+            let service = Service::of_this_process();
             return Ok(Config { service, ..iggy_connectors::load(file, credentials)?.config });
         }
-        let text = read_config(path)?;
+        Config::from_text(path, read_config(path)?.expose(), credentials, directions)
+    }
+
+    /// Like [`Config::load`], for the text that is going to be saved at `path`.
+    pub fn load_text(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
+        Config::from_text(path, text, true, &direction::saved)
+    }
+
+    fn from_text(
+        path: &Path,
+        text: &str,
+        credentials: bool,
+        directions: Directions<'_>,
+    ) -> Result<Config, ConfigErrors> {
+        let service = Service::of_this_process();
         let name = path.display().to_string();
-        let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
+        let document = Document::new(text, &name, &SystemSecrets, credentials);
         let document = document.with_directions(directions);
         Ok(Config { file: std::path::absolute(path).ok(), service, ..super::read(&document)? })
     }

@@ -110,6 +110,7 @@ pub(crate) use wording::nearest;
 
 pub use crate::compat::paths::config::*;
 pub use admin::{AdminToken, Listen};
+pub(crate) use admin::{LONGEST_SOCKET_PATH, new_admin_token};
 pub use capture_plan::*;
 pub use clusters::{Settle, same_address};
 pub(crate) use clusters::{address_problem, with_default_port};

@@ -77,6 +77,11 @@ pub(crate) fn check(mut plan: Config, is_offline: bool) -> CheckResult {
     CheckResult { findings: advise_and_sort(findings, &advisor), sizing: sizing.ok() }
 }
 
+/// Checks only the servers, for a configuration on which no daemon runs.
+pub(crate) fn check_servers(plan: &Config, files: &StateFiles) -> Vec<Finding> {
+    advise_and_sort(online::check(plan, files, false), &Advisor::new(plan).running(false))
+}
+
 /// Checks only what does not depend on the machine that will run the configuration.
 pub(crate) fn check_file(plan: &Config) -> CheckResult {
     let mut findings = plan_findings(plan);

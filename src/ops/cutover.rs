@@ -15,10 +15,10 @@
 
 mod destination;
 mod group;
-mod inventory;
+pub(crate) mod inventory;
 mod mirror;
 mod mistyped;
-mod summary;
+pub(crate) mod summary;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,6 +17,7 @@ pub(crate) mod exit;
 pub(crate) mod failback;
 pub(crate) mod finding;
 pub(crate) mod message_output;
+pub(crate) mod migrate;
 pub(crate) mod old_copies;
 pub(crate) mod operator;
 pub(crate) mod plan;

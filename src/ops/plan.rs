@@ -8,7 +8,7 @@ use super::exit::{CommandFailure, Exit};
 use super::readiness;
 use super::state::saved::SavedState;
 use super::statedir::{self, StateDirError};
-use crate::config::{Config, Partitions};
+use crate::config::{Config, MirrorPlan, Partitions};
 use crate::control::offsets::Rules;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
@@ -42,18 +42,29 @@ pub(crate) fn plan(
     let each = chosen.into_iter().map(|source| {
         let connections = MirrorConnections::new(config, source);
         let mut connections = connections.map_err(|error| (Exit::Findings, error.to_string()))?;
-        connections.run(async |clusters| {
-            let dry_run = dry_run::ask(config, clusters, source, &files, running).await?;
-            if source.partitions != Partitions::Preserve {
-                return Ok((dry_run, None));
-            }
-            let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
-            let topics = (&dry_run.selected.plan.topics[..], entries.iter());
-            let source = (&**source, &readiness::names(config, source));
-            let rules = Rules { is_dry: true, ..Rules::default() };
-            let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
-            Ok((dry_run, Some(readiness)))
-        })
+        plan_mirror(config, source, &mut connections, &files, running)
     });
     each.collect()
+}
+
+/// The plan of one mirror. `running` says that a daemon holds the state `files`.
+pub(crate) fn plan_mirror(
+    config: &Config,
+    source: &MirrorPlan,
+    connections: &mut MirrorConnections,
+    files: &StateFiles,
+    running: bool,
+) -> Result<(MirrorDryRun, Option<CutoverReadiness>), CommandFailure> {
+    connections.run(async |clusters| {
+        let dry_run = dry_run::ask(config, clusters, source, files, running).await?;
+        if source.partitions != Partitions::Preserve {
+            return Ok((dry_run, None));
+        }
+        let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
+        let topics = (&dry_run.selected.plan.topics[..], entries.iter());
+        let source = (source, &readiness::names(config, source));
+        let rules = Rules { is_dry: true, ..Rules::default() };
+        let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
+        Ok((dry_run, Some(readiness)))
+    })
 }

@@ -21,6 +21,9 @@ pub(crate) trait RunningSource {
     /// Whether the daemon has the source, and it is neither paused nor stopped.
     fn is_running(&self) -> Result<bool, CommandFailure>;
 
+    /// The problems that `tidegate status` shows, each with its remedies. Losses are left out.
+    fn problems(&self) -> Result<Vec<String>, CommandFailure>;
+
     /// Fails if the daemon would refuse a command for lack of the admin token. It changes nothing.
     fn check_token(&self) -> Result<(), CommandFailure>;
 

@@ -5,12 +5,13 @@
 //! under it, so a difference counts only if the map is still the same afterwards.
 
 mod compare;
+pub(crate) mod compared_ends;
 pub(crate) mod difference;
 pub(crate) mod outcome;
 mod read;
 mod spans;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::ProgressBar;
 use serde_json::Value;
@@ -19,6 +20,7 @@ pub(crate) use self::compare::MessageTally;
 use self::outcome::{Verified, VerifyOutcome};
 pub(crate) use self::read::{SavedEntries, VerifyScope, VerifyStart};
 use self::read::{SourceVerifier, VerifyJob};
+use self::spans::OffsetSpan;
 use super::clusters::{ClusterNames, MirrorClusters, MirrorConnections};
 use super::exit::{CommandFailure, Exit};
 use super::state::saved::SavedState;
@@ -40,7 +42,7 @@ pub(crate) struct VerifyRequest<'a> {
     pub source: Option<&'a str>,
     /// An upstream topic as `STREAM/TOPIC`, or `None` for every topic.
     pub topic: Option<&'a str>,
-    pub scope: VerifyScope,
+    pub scope: VerifyScope<'a>,
     /// Returns a source's object in the status of its daemon, if one answers.
     pub daemon_status: &'a dyn Fn(&str) -> Option<Value>,
 }
@@ -130,6 +132,12 @@ pub(crate) fn read_state(
         saved.entry(TopicPlan { upstream, downstream }).or_default().insert(entry.partition, entry);
     }
     Ok((files, saved))
+}
+
+/// How many messages have a copy according to the saved offset maps.
+pub(crate) fn copied_messages(saved: &SavedEntries) -> u64 {
+    let entries = saved.values().flat_map(BTreeMap::values);
+    entries.flat_map(OffsetSpan::all).map(|span| span.len()).fold(0, u64::saturating_add)
 }
 
 /// `None` if the source does not have the wanted topic.
@@ -231,7 +239,7 @@ pub(crate) async fn compare(
     source: &MirrorPlan,
     clusters: &MirrorClusters,
     saved: SavedEntries,
-    scope: VerifyScope,
+    scope: VerifyScope<'_>,
 ) -> Verified {
     let reader = SourceVerifier { config, source, clusters, scope, bar: &ProgressBar::hidden() };
     let outcomes = compare_topics(&reader, &source.topics, saved).await;

@@ -514,3 +514,25 @@ fn a_file_is_checked_without_its_secrets_its_state_and_its_ports() {
         assert_eq!(code, expected, "{text}{out}{err}");
     }
 }
+
+#[test]
+fn a_copy_that_begins_during_the_check_is_not_taken_for_foreign_messages() {
+    let Some(brokers) = Loopbacks::start("a check beside a first start") else { return };
+    let (up, down) = (&*brokers.pair.up, &*brokers.pair.down);
+    let topic = topic(up, 1, 10);
+    let home = Home::new();
+    let proxy = Proxy::start(&down.address());
+    let slow = home.path().join("slow.toml");
+    let config = Config::between(up.address(), proxy.address()).topic(&topic);
+    std::fs::write(&slow, config.down("connect_timeout", "60s").text(&home)).expect("a file");
+    proxy.pause();
+    std::thread::scope(|scope| {
+        let check = scope.spawn(|| home.run(&["check", "--config", &slow.display().to_string()]));
+        eventually(SECONDS, "the check's connection", || when(proxy.accepted() > 0));
+        let _daemon = Daemon::start(&home, &Config::new(&brokers.pair).topic(&topic));
+        eventually(SECONDS, "the copy", || when(down.end(&topic, 0) == 10));
+        proxy.resume();
+        let (code, out, err) = check.join().expect("a check");
+        assert_eq!(code, 0, "{out}{err}");
+    });
+}

@@ -28,6 +28,7 @@ mod harness;
 mod http;
 mod iggy_connectors;
 mod logins;
+mod migrate;
 mod migration;
 mod mirror;
 mod monitoring;

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::Error;
 use super::client::DaemonClient;
+use super::problems::{ShownProblem, problems};
 use super::target::TargetArgs;
 use crate::cli::Exit;
 use crate::ops::exit::CommandFailure;
@@ -92,6 +93,13 @@ impl RunningSource for SourceHandle {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    fn problems(&self) -> Result<Vec<String>, CommandFailure> {
+        let (mut report, _) = self.client.status(None).map_err(failure)?;
+        report.sources.iter_mut().for_each(|source| source.losses = None);
+        let source = report.source(&self.key).map_err(failure)?;
+        Ok(problems(&report, source).iter().map(ShownProblem::text).collect())
     }
 
     fn check_token(&self) -> Result<(), CommandFailure> {

@@ -20,7 +20,7 @@ use crate::statefile::{FeedState, StateFiles};
 
 /// One upstream partition.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CopyProgress {
+pub(crate) struct CopyProgress {
     pub created_at: u64,
     pub end: u64,
     /// `None` if no position in the present log is saved.
@@ -30,7 +30,7 @@ pub(super) struct CopyProgress {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct UpstreamInventory {
+pub(crate) struct UpstreamInventory {
     /// The listed topics and the matching ones.
     pub topics: Vec<TopicPlan>,
     /// The matching topics that are not copied.

@@ -197,7 +197,7 @@ impl CutoverSummary {
     }
 
     /// The kind, the exit code and the detail of each obstacle.
-    fn all_obstacles(&self) -> impl Iterator<Item = (&'static str, Exit, &str)> {
+    pub fn all_obstacles(&self) -> impl Iterator<Item = (&'static str, Exit, &str)> {
         let own = self.obstacles.iter().map(|(it, (exit, why))| (it.as_str(), *exit, &**why));
         own.chain(self.readiness.obstacles.iter().map(|it| {
             let is_peer = [kind::OFFSETS, kind::CHECK_FAILED].contains(&it.kind);
@@ -205,11 +205,16 @@ impl CutoverSummary {
         }))
     }
 
-    fn all_warnings(&self) -> Vec<String> {
+    pub fn all_warnings(&self) -> Vec<String> {
         let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
         let in_use = self.offsets.iter().flat_map(|offsets| offsets.warnings(&self.from));
         let sole_nodes = self.sole_nodes.iter().map(SoleNode::text);
         self.warnings.iter().cloned().chain(sole_nodes).chain(in_use).chain(shared).collect()
+    }
+
+    /// How many consumer groups have their offsets at the destination, if this run has synced them.
+    pub fn synced_groups(&self) -> Option<usize> {
+        Some(self.offsets.as_ref()?.0.counts().synced as usize)
     }
 
     pub fn exit(&self) -> Exit {

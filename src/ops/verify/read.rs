@@ -10,6 +10,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use super::compare::{
     CompareOptions, ComparedLogs, MessageTally, PartitionComparison, ReplyMemory,
 };
+use super::compared_ends::ComparedEnds;
 use super::difference::MessageDifference;
 use super::outcome::{VerifyOutcome, VerifyVerdict};
 use super::spans::OffsetSpan;
@@ -31,19 +32,21 @@ const KEPT_MESSAGE_BYTES: u32 = 32 << 20;
 
 /// The part of each partition to compare.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct VerifyScope {
-    pub start: VerifyStart,
+pub(crate) struct VerifyScope<'a> {
+    pub start: VerifyStart<'a>,
     /// Above 0 and at most 1.
     pub share: f64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VerifyStart {
+pub(crate) enum VerifyStart<'a> {
     First,
     /// The first message that upstream appended at or after this time.
     Since(UnixMicros),
     /// This many offsets below the saved position.
     Tail(u64),
+    /// The last message that was compared before. Reading it again shows a purge of either side.
+    After(&'a ComparedEnds),
 }
 
 /// The saved entries of each topic, by partition.
@@ -108,7 +111,7 @@ pub(crate) struct SourceVerifier<'a> {
     pub config: &'a Config,
     pub source: &'a MirrorPlan,
     pub clusters: &'a MirrorClusters,
-    pub scope: VerifyScope,
+    pub scope: VerifyScope<'a>,
     pub bar: &'a ProgressBar,
 }
 
@@ -202,6 +205,7 @@ impl SourceVerifier<'_> {
                 let end = entry.last.map_or(entry.position, |last| last.offset + 1);
                 Ok(end.saturating_sub(offsets))
             }
+            VerifyStart::After(ends) => Ok(ends.end_of(entry).saturating_sub(1)),
             VerifyStart::Since(time) => Ok(originals.first_since(time).await?.unwrap_or(u64::MAX)),
         }
     }

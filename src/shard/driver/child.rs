@@ -20,10 +20,15 @@ pub struct Ended {
 
 /// Has the kernel kill the child when the thread that starts it ends.
 pub fn die_with_parent(command: &mut Command) {
+    signal_when_parent_ends(command, libc::SIGKILL);
+}
+
+/// Has the kernel send `signal` to the child when the thread that starts it ends.
+pub(crate) fn signal_when_parent_ends(command: &mut Command, signal: i32) {
     let parent = std::process::id();
     let bind = move || {
         // SAFETY: this option takes one integer and touches no memory.
-        if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) } != 0 {
+        if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) } != 0 {
             return Err(io::Error::last_os_error());
         }
         // The parent may have died before the line above.

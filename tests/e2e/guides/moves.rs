@@ -132,15 +132,14 @@ fn upgrade_iggy() {
     let new = &*pair.down;
     let mut reader = Reader::at(brokers, None);
     fill_upstream(&reader);
-    let verified = reader.follow(&mut page, "Copy", 3);
-    assert!(verified.contains("upgrade: equal"), "{verified}");
+    let copied = reader.follow(&mut page, "Upgrade Iggy", 1);
+    assert!(copied.contains("found 1,000 equal"), "{copied}");
 
     write(old, "events", 0, 250..260);
     old.create_topic(&orders("returns"), 1);
     write(old, "returns", 0, 0..5);
     commit(old, 254);
-    reader.follow(&mut page, "Move the clients", 1);
-    reader.stop();
+    reader.follow(&mut page, "Upgrade Iggy", 1);
     for (topic, partitions) in [("events", PARTITIONS), ("audit", 1), ("returns", 1)] {
         assert_same(old, new, topic, partitions);
     }

@@ -28,13 +28,14 @@ const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w.
 /// The calls of these programs that use no address outside the configuration and the block.
 const CALL: &str =
     r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
-const COMMANDS: [&str; 20] = [
+const COMMANDS: [&str; 21] = [
     "abandon-batch",
     "check",
     "config convert",
     "cutover",
     "failback",
     "gateway",
+    "migrate",
     "plan",
     "reload",
     "resume",

@@ -13,7 +13,7 @@ use crate::config::{
     Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
     TopicPlan,
 };
-use crate::control::provision::options::{Difference, differences};
+use crate::control::provision::options::{Difference, differences, options_for};
 use crate::control::provision::preview::{Preview, Start};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::error::READ_ONLY_REASON;
@@ -49,6 +49,12 @@ pub(crate) struct TopicDryRun {
     /// The partitions that are created or added.
     pub new_partitions: u32,
     pub options: Vec<OptionOutlook>,
+    /// The options of the upstream topic that the destination cluster does not have.
+    pub unknown_options: Vec<&'static str>,
+    pub has_expiry: bool,
+    /// The size of the upstream topic.
+    pub stored_bytes: u64,
+    /// The messages to copy.
     pub messages: u64,
     /// An estimate from the topic's mean message size.
     pub bytes: u64,
@@ -187,8 +193,21 @@ impl<'a> DryRunInput<'a> {
             changed: syncs && it.may_follow(self.plan) && problem.is_none(),
         };
         let options = found.iter().map(option).collect();
-        let name = name.clone();
-        TopicDryRun { name, action, problem, new_partitions, options, messages: 0, bytes: 0 }
+        let destination = self.mirror.inventory.reached(&self.plan.to.key);
+        let known = destination.and_then(|answers| answers.options.as_ref());
+        let unknown_options = up.zip(known).map(|(up, known)| options_for(up, known).1);
+        TopicDryRun {
+            name: name.clone(),
+            action,
+            problem,
+            new_partitions,
+            options,
+            unknown_options: unknown_options.unwrap_or_default(),
+            has_expiry: up.is_some_and(|it| !matches!(it.message_expiry, 0 | u64::MAX)),
+            stored_bytes: up.map_or(0, |it| it.size),
+            messages: 0,
+            bytes: 0,
+        }
     }
 }
 

@@ -29,6 +29,7 @@ use crate::ingest::evidence::TopicScope;
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ops::finding::Finding;
+use crate::ops::state::saved::SavedState;
 use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{CallError, ConnFailure, Failure};
@@ -60,6 +61,8 @@ pub(super) struct Inventory {
     clusters: BTreeMap<Arc<str>, ClusterAnswers>,
     /// The database of every source that reads one, by the source's key.
     databases: BTreeMap<SourceKey, Database>,
+    /// The destination partitions for which each mirror had a position after all replies.
+    begun: BTreeSet<(SourceKey, TopicName, u32)>,
 }
 
 /// The replies of one cluster.
@@ -170,7 +173,14 @@ impl Inventory {
             }
             inventory.databases.insert(key, database);
         }
+        inventory.begun = begun_copies(plan);
         Ok(inventory)
+    }
+
+    /// Whether the mirror has saved a position in this partition of a copy. A running daemon may
+    /// have done so, and have sent messages, after the command first read the state.
+    pub(super) fn has_begun(&self, mirror: &SourceKey, copy: &TopicName, partition: u32) -> bool {
+        self.begun.contains(&(mirror.clone(), copy.clone(), partition))
     }
 
     /// All clusters that were asked.
@@ -198,6 +208,23 @@ impl ClusterAnswers {
     pub(super) fn suggestion(&self, missing: &TopicName) -> String {
         topic_suggestion(self.similar.get(missing))
     }
+}
+
+/// A feed saves a position before its first send, so this covers every copy that a reply has shown.
+fn begun_copies(plan: &Config) -> BTreeSet<(SourceKey, TopicName, u32)> {
+    if plan.mirrors.is_empty() {
+        return BTreeSet::new();
+    }
+    let files = SavedState::read(plan).unwrap_or_default().files;
+    let mut begun = BTreeSet::new();
+    for mirror in &plan.mirrors {
+        let topics: BTreeSet<_> =
+            mirror.topics.iter().map(|it| (&it.upstream, &it.downstream)).collect();
+        let entries = super::saved_of(mirror, &files).unwrap_or_default();
+        let own = entries.iter().filter(|it| topics.contains(&(&it.upstream, &it.downstream)));
+        begun.extend(own.map(|it| (mirror.key.clone(), it.downstream.clone(), it.partition)));
+    }
+    begun
 }
 
 /// The partition and offset to query for this entry.

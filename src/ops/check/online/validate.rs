@@ -489,7 +489,14 @@ impl<'a> TopicValidator<'a> {
         if is_balanced {
             return;
         }
-        let has_entry = |partition| entries.iter().any(|feed| feed.partition == partition);
+        let has_entry = |partition| {
+            entries.iter().any(|feed| feed.partition == partition)
+                || self.facts.inventory.has_begun(
+                    &self.source.key,
+                    &self.topic.downstream,
+                    partition,
+                )
+        };
         let is_accepted = |partition| {
             let order = self.facts.control.recopy(&self.topic.upstream, partition);
             order.is_some_and(|order| order.may_append_to(info.created_at))

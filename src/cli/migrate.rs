@@ -1,0 +1,112 @@
+//! `tidegate migrate`: the arguments. [`crate::ops::migrate`] does the work, and [`display`] shows
+//! it.
+
+mod display;
+mod text;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+use self::display::TerminalDisplay;
+use super::remote::{DaemonFlags, SourceHandle};
+use super::{Exit, report};
+use crate::config::{Secrets, SystemSecrets, value};
+use crate::ops::exit::CommandError;
+use crate::ops::migrate::directory::{MigrationDir, MigrationSettings, SOURCE};
+use crate::ops::migrate::{MigrationGoal, MigrationRequest, migrate};
+use crate::secret::Secret;
+
+/// Arguments of `tidegate migrate`.
+#[derive(Debug, Args)]
+pub(super) struct MigrateArgs {
+    /// The old cluster, as iggy://user:password@host:port; default: $TIDEGATE_FROM, or else that of
+    /// the last pass
+    #[arg(long, value_name = "CONNECTION")]
+    from: Option<String>,
+    /// The new cluster; default: $TIDEGATE_TO, or else that of the last pass
+    #[arg(long, value_name = "CONNECTION")]
+    to: Option<String>,
+    /// The directory for the migration's configuration and state
+    #[arg(long, value_name = "DIR", default_value = "tidegate-migration")]
+    dir: PathBuf,
+    /// Copy only these topics; * matches any text, and STREAM alone means STREAM/*; repeatable
+    #[arg(long, value_name = "STREAM/TOPIC")]
+    include: Vec<String>,
+    /// Leave these topics out; repeatable
+    #[arg(long, value_name = "STREAM/TOPIC")]
+    exclude: Vec<String>,
+    /// Also move the offsets of this consumer, which is in no group; a number is an id; repeatable
+    #[arg(long, value_name = "NAME")]
+    consumer: Vec<String>,
+    /// Show what would move and what would not; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep copying and comparing until Ctrl-C
+    #[arg(long, conflicts_with_all = ["finish", "accept_loss"])]
+    follow: bool,
+    /// After the clients have stopped: copy the rest, move the consumer offsets, and cut over
+    #[arg(long)]
+    finish: bool,
+    /// Accept the loss of messages that the old cluster removed before they were copied
+    #[arg(long)]
+    accept_loss: bool,
+    /// How long the copy may stand still, as during an outage
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "2m")]
+    timeout: Duration,
+    /// How long the old cluster must have had no new messages, with --finish
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
+    quiet_period: Duration,
+    /// Print the result of each pass as one JSON object
+    #[arg(long)]
+    json: bool,
+    /// The parser would quote a stray argument in its error, and that may contain a password.
+    #[arg(hide = true)]
+    stray: Vec<String>,
+}
+
+pub(super) fn run(args: &MigrateArgs) -> Exit {
+    report::exit_or_fail(args.json, perform(args))
+}
+
+fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
+    if !args.stray.is_empty() {
+        let why = "an argument belongs to no option; name the clusters with --from and --to, and \
+                   quote each pattern, so that the shell does not expand it";
+        return Err(CommandError::Other(Exit::Usage, why.to_owned()));
+    }
+    let dir = MigrationDir::new(&args.dir)?;
+    let config_file = dir.config_file();
+    let request = MigrationRequest {
+        dir: &dir,
+        settings: MigrationSettings {
+            from: connection_string(args.from.as_deref(), "TIDEGATE_FROM"),
+            to: connection_string(args.to.as_deref(), "TIDEGATE_TO"),
+            include: args.include.iter().map(|it| split_pattern(it)).collect(),
+            exclude: args.exclude.iter().map(|it| split_pattern(it)).collect(),
+            consumers: args.consumer.clone(),
+        },
+        goal: match (args.finish, args.follow) {
+            (true, _) => MigrationGoal::Finish,
+            (false, true) => MigrationGoal::Follow,
+            (false, false) => MigrationGoal::OnePass,
+        },
+        is_dry_run: args.dry_run,
+        accepts_losses: args.accept_loss,
+        timeout: args.timeout,
+        quiet_period: args.quiet_period,
+        connect: &|| SourceHandle::connect(SOURCE, &config_file, &DaemonFlags::default()),
+    };
+    migrate(&request, &mut TerminalDisplay::new(args.json, config_file.clone()))
+}
+
+fn connection_string(flag: Option<&str>, variable: &str) -> Option<Secret> {
+    flag.map(Secret::from).or_else(|| SystemSecrets.env(variable).ok().map(Secret::from))
+}
+
+/// Splits at the first slash, so only a topic's name can contain one. A `*` matches it in either.
+fn split_pattern(text: &str) -> (String, String) {
+    let (stream, topic) = text.split_once('/').unwrap_or((text, "*"));
+    (stream.to_owned(), topic.to_owned())
+}

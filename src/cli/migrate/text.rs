@@ -1,0 +1,181 @@
+//! Renders the plan and the result of a migration's pass, as text and as JSON.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use indicatif::{HumanBytes, HumanCount};
+use serde_json::{Value, json};
+
+use crate::cli::report;
+use crate::ops::check::online::dry_run::TopicDryRun;
+use crate::ops::exit::Exit;
+use crate::ops::migrate::MigrationGoal;
+use crate::ops::migrate::directory::SOURCE;
+use crate::ops::migrate::preview::{ClusterFacts, MigrationPreview};
+use crate::ops::migrate::summary::PassSummary;
+use crate::status::advice::{escape_unprintable, shell_word};
+use crate::status::readiness::kind;
+
+/// The largest topics are listed, and the others are counted.
+const MAX_ROWS: usize = 20;
+
+pub(super) fn preview(preview: &MigrationPreview) -> String {
+    let mut text = String::new();
+    for (label, cluster) in [("From:", &preview.old), ("To:  ", &preview.new)] {
+        text += &format!("{label} {} at {}\n", cluster.dialect, cluster.address);
+    }
+    let mut topics = Vec::from_iter(&preview.plan.topics);
+    topics.sort_by_key(|topic| Reverse(topic.stored_bytes));
+    let row = |topic: &&TopicDryRun| {
+        let name = escape_unprintable(&topic.name.upstream.to_string());
+        let [size, to_copy] =
+            [topic.stored_bytes, topic.bytes].map(|it| HumanBytes(it).to_string());
+        vec![name, size, topic.messages.to_string(), to_copy]
+    };
+    let rows = Vec::from_iter(topics.iter().take(MAX_ROWS).map(row));
+    text +=
+        &format!("\n{}", report::table(&["TOPIC", "SIZE", "MESSAGES TO COPY", "TO COPY"], &rows));
+    if topics.len() > MAX_ROWS {
+        text += &format!("and {} smaller topics; --json lists all\n", topics.len() - MAX_ROWS);
+    }
+    let messages = counted(topics.iter().map(|it| it.messages).sum(), "message");
+    let bytes = HumanBytes(topics.iter().map(|it| it.bytes).sum());
+    text +=
+        &format!("{}, with {messages} ({bytes}) to copy\n", counted(topics.len() as u64, "topic"));
+    let lists = [
+        ("These will not move:", &preview.not_moved),
+        ("These must be fixed before --finish:", &preview.obstacles),
+    ];
+    for (title, lines) in lists.into_iter().filter(|(_, lines)| !lines.is_empty()) {
+        text += &format!("\n{title}\n");
+        text.extend(lines.iter().map(|line| format!("  - {}\n", escape_unprintable(line))));
+    }
+    text
+}
+
+pub(super) fn summary(
+    preview: &MigrationPreview,
+    summary: &PassSummary,
+    file: &Path,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    if summary.is_dry_run {
+        return vec!["This was a dry run, so nothing was changed.".to_owned()];
+    }
+    if !summary.copy_time.is_zero() {
+        let copied = counted(summary.copied_messages, "message");
+        let seconds = summary.copy_time.as_secs_f64();
+        let equal = HumanCount(summary.compared_messages.saturating_sub(summary.expired_messages));
+        lines.push(format!("Copied {copied} in {seconds:.1} s, and found {equal} equal."));
+    }
+    if summary.expired_messages > 0 {
+        let expired = counted(summary.expired_messages, "copied message");
+        lines.push(format!("Retention removed {expired} before they could be compared."));
+    }
+    for loss in &summary.losses {
+        let count = if loss.count > 0 { counted(loss.count, "message") } else { "messages".into() };
+        let verb = if loss.count > 0 { "Lost" } else { "Possibly lost" };
+        lines.push(format!("{verb} {count} of {}: {}", loss.subject, loss.last_cause));
+    }
+    if summary.has_unaccepted_losses() {
+        lines.push("To go on without them, repeat this command with --accept-loss.".to_owned());
+    }
+    match (summary.goal, summary.exit()) {
+        (MigrationGoal::Finish, Exit::Ok) => lines.extend(finished(preview, summary, file)),
+        (MigrationGoal::OnePass, Exit::Ok) => lines.push(
+            "The new cluster has all that the old one had when this pass began. Repeat the command \
+             at will. To move the clients, stop them and add --finish."
+                .to_owned(),
+        ),
+        _ => {}
+    }
+    lines
+}
+
+fn finished(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> Vec<String> {
+    let mut lines = Vec::from_iter(warnings(summary).iter().map(|it| format!("warning: {it}")));
+    let topics = counted(summary.topics as u64, "topic");
+    let messages = counted(summary.messages, "message");
+    lines.push(match groups(summary) {
+        Some(groups) => {
+            let groups = counted(groups as u64, "consumer group");
+            format!("Moved {topics}, {messages} and {groups}.")
+        }
+        None => format!("An earlier run has moved {topics} and {messages}."),
+    });
+    lines.push(format!("Now start the clients on {}.", preview.new.address));
+    lines.push(way_back(preview, file));
+    lines
+}
+
+/// The warnings of the cutover that the plan has not shown already.
+fn warnings(summary: &PassSummary) -> Vec<String> {
+    let Some(cutover) = &summary.cutover else { return Vec::new() };
+    let shown =
+        cutover.readiness.warnings.iter().filter(|it| it.kind == kind::STANDALONE_CONSUMERS);
+    let shown = Vec::from_iter(shown.map(|it| &it.detail));
+    cutover.all_warnings().into_iter().filter(|it| !shown.contains(&it)).collect()
+}
+
+fn groups(summary: &PassSummary) -> Option<usize> {
+    summary.cutover.as_ref()?.synced_groups()
+}
+
+fn way_back(preview: &MigrationPreview, file: &Path) -> String {
+    let unchanged = "To go back, start the clients on the old cluster, which was not changed.";
+    let file = shell_word(&file.to_string_lossy());
+    match preview.old.dialect.is_translated() {
+        false => format!(
+            "{unchanged} If they have written to the new one, first copy their messages back: run \
+             `tidegate failback {SOURCE} --config {file}` and `tidegate run --config {file}`, and \
+             then cut over."
+        ),
+        true => format!(
+            "{unchanged} What they write to the new one cannot be copied back, because Tidegate \
+             does not write to {}.",
+            preview.old.dialect
+        ),
+    }
+}
+
+pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> Value {
+    let cluster =
+        |it: &ClusterFacts| json!({"address": it.address, "version": it.dialect.to_string()});
+    let topic = |it: &TopicDryRun| {
+        let name = &it.name.upstream;
+        json!({
+            "stream": *name.stream, "topic": *name.topic, "bytes": it.stored_bytes,
+            "messages_to_copy": it.messages, "bytes_to_copy": it.bytes,
+        })
+    };
+    let losses = summary.losses.iter().map(|it| {
+        json!({"reason": it.reason, "subject": it.subject, "count": it.count, "cause": it.last_cause})
+    });
+    let is_finished = summary.result() == "cut_over";
+    json!({
+        "result": summary.result(),
+        "dry_run": summary.is_dry_run,
+        "config": file,
+        "from": cluster(&preview.old),
+        "to": cluster(&preview.new),
+        "plan": Vec::from_iter(preview.plan.topics.iter().map(topic)),
+        "not_moved": preview.not_moved,
+        "obstacles": preview.obstacles,
+        "pass": {
+            "copied_messages": summary.copied_messages,
+            "copy_seconds": summary.copy_time.as_secs_f64(),
+            "equal_messages": summary.compared_messages.saturating_sub(summary.expired_messages),
+            "expired_messages": summary.expired_messages,
+        },
+        "moved": {"topics": summary.topics, "messages": summary.messages, "groups": groups(summary)},
+        "losses": Vec::from_iter(losses),
+        "warnings": warnings(summary),
+        "way_back": is_finished.then(|| way_back(preview, file)),
+        "failure": summary.failure.as_ref().map(|(_, why)| why),
+    })
+}
+
+/// For example "1 topic" or "1,200 topics".
+fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", HumanCount(count), if count == 1 { "" } else { "s" })
+}

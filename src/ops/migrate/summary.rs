@@ -1,0 +1,97 @@
+//! What a pass of a migration has done, and the exit code that follows from it.
+
+use std::time::Duration;
+
+use super::{MigrationGoal, MigrationRequest};
+use crate::ops::cutover::summary::{CutoverObstacle, CutoverSummary, few};
+use crate::ops::exit::{CommandFailure, Exit};
+use crate::status::losses::Loss;
+
+pub(crate) struct PassSummary {
+    pub goal: MigrationGoal,
+    pub is_dry_run: bool,
+    pub accepts_losses: bool,
+    /// The topics and the messages that all passes together have moved.
+    pub topics: usize,
+    pub messages: u64,
+    /// The figures of this pass.
+    pub copied_messages: u64,
+    pub copy_time: Duration,
+    pub compared_messages: u64,
+    /// The copied messages that retention has removed before they could be compared.
+    pub expired_messages: u64,
+    /// The losses that no earlier pass has accepted.
+    pub losses: Vec<Loss>,
+    pub cutover: Option<CutoverSummary>,
+    pub failure: Option<CommandFailure>,
+}
+
+impl PassSummary {
+    pub(super) fn new(request: &MigrationRequest<'_>) -> PassSummary {
+        PassSummary {
+            goal: request.goal,
+            is_dry_run: request.is_dry_run,
+            accepts_losses: request.accepts_losses,
+            topics: 0,
+            messages: 0,
+            copied_messages: 0,
+            copy_time: Duration::ZERO,
+            compared_messages: 0,
+            expired_messages: 0,
+            losses: Vec::new(),
+            cutover: None,
+            failure: None,
+        }
+    }
+
+    pub fn has_unaccepted_losses(&self) -> bool {
+        !self.losses.is_empty() && !self.accepts_losses
+    }
+
+    /// Fails unless the clients can move to the new cluster.
+    pub(super) fn add_cutover(&mut self, cutover: CutoverSummary) -> Result<(), CommandFailure> {
+        let cutover = self.cutover.insert(cutover);
+        cutover.failure.clone().map_or(Ok(()), Err)?;
+        let missing = Vec::from_iter(cutover.missing.iter().map(|it| it.text(&cutover.from)));
+        if cutover.is_cut_over {
+            let why = "the old cluster has received messages since the cutover, and they are not \
+                       copied; `tidegate tail` can save them";
+            let late = (Exit::Findings, format!("{why}: {}", few(&missing)));
+            return if missing.is_empty() { Ok(()) } else { Err(late) };
+        }
+        // The copy was complete a moment ago, so only a producer can have put it behind.
+        let writes = [CutoverObstacle::UpstreamGrows, CutoverObstacle::Behind];
+        if writes.iter().any(|obstacle| cutover.obstacles.contains_key(obstacle)) {
+            let why = format!(
+                "a client still writes to the old cluster ({}); stop it, and repeat this command",
+                few(&missing)
+            );
+            return Err((Exit::Findings, why));
+        }
+        let mut lines = Vec::from_iter(cutover.all_obstacles().map(|(_, _, why)| why));
+        lines.push(
+            "Then repeat this command. If a remedy names an option that this command lacks, give \
+             it to `tidegate cutover migration`, in the migration's directory.",
+        );
+        Err((cutover.exit(), lines.join("\n")))
+    }
+
+    pub fn exit(&self) -> Exit {
+        match &self.failure {
+            Some((exit, _)) => *exit,
+            None if self.has_unaccepted_losses() => Exit::Findings,
+            None => Exit::Ok,
+        }
+    }
+
+    /// The result as a code.
+    pub fn result(&self) -> &'static str {
+        match self.exit() {
+            Exit::Ok if self.is_dry_run => "ready",
+            Exit::Ok if self.goal == MigrationGoal::Finish => "cut_over",
+            Exit::Ok => "copied",
+            _ if self.failure.is_some() => "failed",
+            _ => "lost_messages",
+        }
+    }
+}
