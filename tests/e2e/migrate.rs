@@ -148,6 +148,17 @@ fn each_pass_moves_only_what_is_new_and_the_finish_moves_the_consumers() {
 }
 
 #[test]
+fn iggy_0_8_can_be_left_but_not_returned_to() {
+    let versions = Versions { up: ServerVersion::V0_8, down: ServerVersion::V0_10 };
+    let Some(rig) = Rig::between(versions) else { return };
+    rig.says(&[], 0, &["From: Iggy 0.8", "To:   Iggy 0.10"]);
+    rig.brokers.up.restart(Default::default()).expect("the same port");
+    rig.write(100..110);
+    rig.says(&FINISH, 0, &["found 20 equal", "does not write to Iggy 0.8"]);
+    rig.assert_exact();
+}
+
+#[test]
 fn a_dry_run_names_what_stays_behind_and_changes_nothing() {
     let Some(rig) = Rig::new() else { return };
     rig.brokers.up.set_user("billing", "secret", &["read_topics"]).expect("a grant");

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::MigrationDisplay;
 use super::directory::{self, SOURCE};
+use crate::admin_client::ClusterAdmin;
 use crate::batch::TopicName;
 use crate::config::Config;
 use crate::ops::check::online::dry_run::TopicDryRun;
