@@ -14,6 +14,7 @@ use crate::ops::migrate::directory::SOURCE;
 use crate::ops::migrate::preview::{ClusterFacts, MigrationPreview};
 use crate::ops::migrate::summary::PassSummary;
 use crate::status::advice::{escape_unprintable, shell_word};
+use crate::status::losses::Loss;
 use crate::status::readiness::kind;
 
 /// The largest topics are listed, and the others are counted.
@@ -149,7 +150,8 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Pat
         })
     };
     let losses = summary.losses.iter().map(|it| {
-        json!({"reason": it.reason, "subject": it.subject, "count": it.count, "cause": it.last_cause})
+        let Loss { reason, subject, count, last_cause, .. } = it;
+        json!({"reason": reason, "subject": subject, "count": count, "cause": last_cause})
     });
     let is_finished = summary.result() == "cut_over";
     json!({
@@ -167,7 +169,11 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Pat
             "equal_messages": summary.compared_messages.saturating_sub(summary.expired_messages),
             "expired_messages": summary.expired_messages,
         },
-        "moved": {"topics": summary.topics, "messages": summary.messages, "groups": groups(summary)},
+        "moved": {
+            "topics": summary.topics,
+            "messages": summary.messages,
+            "groups": groups(summary),
+        },
         "losses": Vec::from_iter(losses),
         "warnings": warnings(summary),
         "way_back": is_finished.then(|| way_back(preview, file)),

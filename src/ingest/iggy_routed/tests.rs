@@ -363,16 +363,21 @@ fn one_distant_partition_is_read_over_several_connections_and_each_message_only_
         let mut rig = Rig::new(keys, 1);
         rig.write(0, 20_000, 1000);
         let mut rng = fastrand::Rng::with_seed(1);
-        // New requests leave as soon as the answers are used, so that the link is never idle.
-        for _ in 0..150 {
-            rig.now.0 += 40;
-            rng.shuffle(rig.asked.make_contiguous());
-            (0..rig.asked.len()).for_each(|_| rig.answer_next().unwrap());
+        // Pacing spreads the requests over the round trip, so time must pass in small steps. Each
+        // element is the number of requests that were sent in one of the last 40 ms.
+        let mut sent = VecDeque::from([0; 40]);
+        for _ in 0..6000 {
+            rig.now.0 += 1;
+            let due = sent.pop_front().unwrap();
+            let later = (rig.asked.len() - due).min(4);
+            rng.shuffle(&mut rig.asked.make_contiguous()[..due + later]);
+            (0..due).for_each(|_| rig.answer_next().unwrap());
             rig.save_if_wanted().unwrap();
             rig.poll().unwrap();
             rig.grant_reads();
             rig.append_all_answers();
             rig.ack();
+            sent.push_back(rig.asked.len() - sent.iter().sum::<usize>());
         }
         assert!(rig.delivered.iter().copied().eq(1..=20_000), "{}", rig.delivered.len());
         assert!(lanes.contains(&rig.lanes), "{}", rig.lanes);

@@ -30,8 +30,11 @@ use crate::shard::driver::files::FileFaults;
 /// The key of the mirror.
 pub(crate) const SOURCE: &str = "migration";
 
-const HEADER: &str = "# Written by `tidegate migrate`, which keeps the keys that you add or change.\n\
-                      # This file contains passwords.\n\n";
+const HEADER: &str = "\
+# Written by `tidegate migrate`, which keeps the keys that you add or change.
+# This file contains passwords.
+
+";
 
 /// The short intervals let a pass end as soon as its copy is complete.
 const FIRST_FILE: &str = r#"
