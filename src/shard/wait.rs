@@ -21,6 +21,8 @@ pub(crate) struct Capabilities {
     /// The client sends each poll to the partition's primary, which may be another node than the
     /// one that answers topic lookups.
     pub polls_primaries: bool,
+    /// The most messages that a poll returns, if there is such a limit.
+    pub max_poll_messages: Option<u32>,
 }
 
 /// Identifies one wait of a shard. Ids are never reused.

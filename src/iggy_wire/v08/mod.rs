@@ -29,6 +29,7 @@ use iggy_binary_protocol::{WireEncode, codes};
 
 pub(super) use self::messages::is_placeholder;
 use self::messages::{Checksums, MAX_GROWTH_PER_MESSAGE};
+pub(crate) use self::poll::MAX_POLL_MESSAGES;
 use self::poll::Poll;
 pub(crate) use self::rows::{CreationTime, CreationTimes};
 use self::rows::{Listing, RowTranslator};

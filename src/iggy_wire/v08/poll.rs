@@ -17,7 +17,7 @@ use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::layout::{Reader, get, wide};
 
 /// The server fails a poll that covers 1,020 sends which it has not saved yet.
-pub(super) const MAX_MESSAGES: u32 = 1000;
+pub(crate) const MAX_POLL_MESSAGES: u32 = 1000;
 /// The server has found a wrong checksum on its disk, in any of the messages that were asked for.
 pub(super) const DAMAGED_ON_DISK: u32 = 4027;
 
@@ -50,7 +50,7 @@ impl Poll {
             partition: u32::from_le_bytes(*target.last_chunk()?),
             strategy: u8::from_le_bytes(get::<0, 1, RANGE_LEN>(range)),
             value: u64::from_le_bytes(get::<1, 8, RANGE_LEN>(range)),
-            count: u32::from_le_bytes(get::<9, 4, RANGE_LEN>(range)).min(MAX_MESSAGES),
+            count: u32::from_le_bytes(get::<9, 4, RANGE_LEN>(range)).min(MAX_POLL_MESSAGES),
             reply_limit,
             wanted_time: None,
             is_first_damaged: false,

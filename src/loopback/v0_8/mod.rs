@@ -4,6 +4,7 @@
 //!
 //! This shares no code with the client's translator, so that each can show a mistake of the other.
 //! A connection keeps the protocol that the broker spoke when it was opened.
+#![allow(clippy::disallowed_methods, reason = "the broker's front owns sockets and the clock")]
 
 mod polls;
 mod rows;
@@ -75,15 +76,16 @@ pub(super) fn serve(
         let mut core = shared.core.lock();
         let mut request = OldRequest { core: &mut core, connection, delivery: Delivery::Now };
         let outcome = request.answer(head.get_u32_le(), &body);
-        // Replies have no numbers, so none may be left out or overtaken.
-        let delivery = match request.delivery {
-            cut @ Delivery::Cut(_) => cut,
-            _ => Delivery::Now,
-        };
+        let delivery = request.delivery;
         if outcome == Err(INVALID_COMMAND) && core.v0_8.older_release.is_some() {
             return Ok(());
         }
         drop(core);
+        // Replies have no numbers, so none may be left out or overtaken.
+        if let Delivery::After(delay) = delivery {
+            std::thread::sleep(delay);
+        }
+        let delivery = if matches!(delivery, Delivery::Cut(_)) { delivery } else { Delivery::Now };
         link.deliver(&shared.gate, frame_of(outcome), delivery)?;
     }
 }

@@ -47,7 +47,7 @@ use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{self, Expected};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::session::MalformedReply;
-use crate::iggy_wire::v08::ReplyHead;
+use crate::iggy_wire::v08::{MAX_POLL_MESSAGES, ReplyHead};
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
@@ -521,8 +521,12 @@ impl Client {
             Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
         };
         let is_v010 = matches!(self.phase, ClientPhase::Routed(_));
-        let capabilities =
-            Capabilities { can_wait: is_v010, limits_bytes: is_v010, polls_primaries: is_v010 };
+        let capabilities = Capabilities {
+            can_wait: is_v010,
+            limits_bytes: is_v010,
+            polls_primaries: is_v010,
+            max_poll_messages: self.dialect().is_translated().then_some(MAX_POLL_MESSAGES),
+        };
         let capable = ConnEvent::Capable(self.conn, capabilities);
         self.socket_pool.outputs.push_back(ClientOutput::ConnEvent(capable));
         let up = Input::ConnUp { conn: self.conn, server_version, place };

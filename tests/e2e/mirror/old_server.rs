@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidegate::batch::TopicName;
-use tidegate::loopback::{Message, Restart, ServerVersion};
+use tidegate::loopback::{Fault, Message, Restart, Scope, ServerVersion, Times};
 
 use super::{Rig, THEN, each, limit, ready, source, text, write};
 use crate::support::{
@@ -109,7 +109,7 @@ fn a_reader_moves_messages_options_and_offsets_and_changes_nothing_upstream() {
     let rig = &migration.rig;
     migration.succeeds(&["check"]);
     migration.succeeds(&["plan"]);
-    assert!(migration.succeeds(&["topics", "up", &format!("{stream}/*")]).contains("empty"));
+    assert!(migration.succeeds(&["topics", "up", "--stream", &stream]).contains("empty"));
 
     let mut daemon = Daemon::start_written(&rig.home, &[]);
     rig.copied(&mut daemon);
@@ -202,6 +202,28 @@ fn a_trimmed_log_of_single_and_large_messages_is_copied_and_printed() {
     migration.verify_and_cut_over();
     assert_eq!(migration.copied_offset("billing", 0), Some(2_899));
     daemon.stop();
+}
+
+#[test]
+fn a_distant_backlog_is_read_ahead_and_survives_a_cut_reply() {
+    let Some(migration) = Migration::new("a_distant_backlog", 1) else { return };
+    let (rig, up) = (&migration.rig, &migration.brokers.up);
+    for first in (0..100_000).step_by(500) {
+        let small =
+            |number| Message { payload: "x".into(), ..rig.workload.message(0, number, THEN) };
+        rig.pair.up.append(&rig.topic, 0, &Vec::from_iter((first..first + 500).map(small)));
+    }
+    up.fault_once(Fault::CutMidFrame { after: 30 }, Scope::polls());
+    up.fault(Fault::Slow(Duration::from_millis(20)), Scope::any(), Times::UntilCleared);
+    let daemon = rig.start();
+    let mut most_connections = 0;
+    eventually(limit(), "the copy", || {
+        most_connections = most_connections.max(up.connections());
+        when(rig.down_end(0) == 100_000)
+    });
+    daemon.stop();
+    rig.assert_exact();
+    assert!(most_connections > 3, "{most_connections} connections");
 }
 
 #[test]

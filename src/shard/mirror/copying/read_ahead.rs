@@ -170,10 +170,14 @@ impl ReadAhead {
         let polls = parallel_polls(parts, ctx);
         let may_cut = ctx.conns.paced_paths.is_path_saturated(path);
         let is_link_full = ctx.conns.paced_paths.is_link_saturated(path);
+        // One message of each reply belongs to the range before.
+        let poll_limit = ctx.conns.slot(parts.upstream.conn()).capabilities.max_poll_messages;
+        let longest = poll_limit.map_or(u64::MAX, |limit| u64::from(limit) - 1);
         let mut quota = None;
         loop {
             let allowance = ctx.conns.paced_paths.max_request_bytes(path, polls);
             let fitting = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
+            let fitting = fitting.min(longest);
             if fitting < TARGET_MESSAGES_PER_RANGE / 2 {
                 // Each range reads one message twice. With so few messages in a range, that would
                 // waste too much bandwidth.
