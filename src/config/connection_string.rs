@@ -63,7 +63,7 @@ impl TlsWishes {
 
 pub(super) fn parse(text: &str) -> Result<ConnectionString, FindingText> {
     const USE_KEYS: &str = "a password with '@' or ':' in it needs the keys address, username \
-                            and password";
+                            and password, or a personal access token in its place";
     if text.len() > LIMIT || text.contains(char::is_control) {
         let seen = format!("more than {LIMIT} bytes, or a control character");
         return Err(bad(seen, "write it on one line"));

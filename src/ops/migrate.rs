@@ -16,6 +16,7 @@ pub(crate) mod directory;
 pub(crate) mod preview;
 pub(crate) mod summary;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
@@ -26,13 +27,16 @@ use self::directory::{MigrationDir, MigrationSettings, SOURCE};
 use self::preview::MigrationPreview;
 use self::summary::PassSummary;
 use super::clusters::MirrorConnections;
+use super::cutover::summary::few;
 use super::cutover::{self, CutoverRequest};
 use super::exit::{CommandError, CommandFailure, Exit};
 use super::running_source::{ConnectToDaemon, RunningSource};
 use super::verify::compared_ends::ComparedEnds;
-use super::verify::{self, VerifyRequest, VerifyScope, VerifyStart};
+use super::verify::{self, SavedEntries, VerifyRequest, VerifyScope, VerifyStart};
+use super::{readiness, topics};
 use crate::config::Config;
 use crate::control::losses;
+use crate::control::offsets::Rules;
 use crate::status::losses::LedgerChange;
 
 /// The pause between two passes of `--follow`.
@@ -96,11 +100,18 @@ pub(crate) fn migrate(
     let mut summary = PassSummary::new(request);
     if !preview.refusals.is_empty() {
         summary.failure = Some((Exit::Findings, preview.refusals.join("\n")));
+    } else if request.is_dry_run && request.goal == MigrationGoal::Finish {
+        let why = "--finish would refuse, for the reasons that are listed above".to_owned();
+        summary.failure = (!preview.obstacles.is_empty()).then_some((Exit::Findings, why));
     } else if !request.is_dry_run {
         let _lock = dir.save(&file, lock)?;
         let mut migration = Migration { request, config, connections, preview: &preview, display };
+        if request.accepts_losses {
+            // A loss that this run finds is one that the operator has not seen.
+            summary.accepted_through = losses::read(&config.daemon.state_dir, SOURCE).last_number;
+        }
         let outcome = match is_cut_over {
-            true => migration.take_stock(&mut summary),
+            true => migration.take_stock(&mut summary).and_then(|()| migration.require_no_news()),
             false => migration.copy_and_compare(&mut summary),
         };
         summary.failure = outcome.and_then(|()| migration.finish(&mut summary)).err();
@@ -123,6 +134,7 @@ impl Migration<'_> {
         let dir = self.request.dir;
         // The daemon must not copy a partition anew while the record says that it was compared.
         let (_, saved) = verify::read_state(self.config, SOURCE)?;
+        let mut earlier_messages = verify::copied_messages(&self.selected_entries()?);
         let mut compared = ComparedEnds::read(&dir.compared_file()).valid_for(&saved);
         compared.write(&dir.compared_file())?;
         dir.end_pause()?;
@@ -130,7 +142,6 @@ impl Migration<'_> {
         let started = Instant::now();
         let (daemon, source) = ChildDaemon::start(dir, self.request.connect)?;
         let mut daemon = Some(daemon);
-        let mut earlier_messages = verify::copied_messages(&saved);
         let mut outcome = self.copy(&*source, started, summary);
         if self.request.goal != MigrationGoal::Follow {
             outcome = outcome.and(daemon.take().map_or(Ok(()), ChildDaemon::stop));
@@ -185,28 +196,66 @@ impl Migration<'_> {
         };
         let all = verify::verify_all(self.config, &request, || self.display.begin_comparison());
         for verified in all.map_err(|why| (Exit::Usage, why))? {
-            let before = compared.message_count(&saved);
-            compared.add(&saved, &verified);
+            summary.compared = compared.add(&saved, &verified);
             compared.write(&self.request.dir.compared_file())?;
-            summary.compared_messages = compared.message_count(&saved).saturating_sub(before);
-            summary.expired_messages = verified.tally().expired;
             if verified.exit() != Exit::Ok {
                 return Err((verified.exit(), verified.text()));
             }
         }
+        summary.has_shorter_copy = self.has_shorter_copy()?;
         Ok(())
+    }
+
+    /// A comparison passes over the messages that the new cluster's retention has removed.
+    fn has_shorter_copy(&mut self) -> Result<bool, CommandFailure> {
+        let config = self.config;
+        let mirror = directory::mirror(config)?;
+        let saved = self.selected_entries()?;
+        let topics = Vec::from_iter(saved.keys().cloned());
+        let copies = (&topics[..], saved.values().flat_map(BTreeMap::values));
+        let source = (mirror, &readiness::names(config, mirror));
+        let rules = Rules { is_dry: true, ..Rules::default() };
+        let examined = self
+            .connections
+            .run(async |both| readiness::examine(config, both, source, copies, rules).await);
+        Ok(examined.1.has_shorter_copy)
+    }
+
+    /// The saved positions, without those of topics that have been excluded since.
+    fn selected_entries(&self) -> Result<SavedEntries, CommandFailure> {
+        let (files, mut saved) = verify::read_state(self.config, SOURCE)?;
+        let selected = topics::saved(self.config, directory::mirror(self.config)?, &files).topics;
+        let selected = BTreeSet::from_iter(selected);
+        saved.retain(|topic, _| selected.contains(topic));
+        Ok(saved)
+    }
+
+    /// Fails if a client has written to the old cluster since the cutover.
+    fn require_no_news(&mut self) -> Result<(), CommandFailure> {
+        let now = copy::take_inventory(self.config, &mut self.connections)?;
+        let late =
+            now.behind(&now).filter(|(_, log)| log.has_messages).map(|((topic, id), log)| {
+                format!("{topic} partition {id} from offset {}", log.position.unwrap_or(0))
+            });
+        let late = Vec::from_iter(late);
+        if late.is_empty() {
+            return Ok(());
+        }
+        let why = "the old cluster has received messages since the cutover, and they are not \
+                   copied; `tidegate tail` can save them";
+        Err((Exit::Findings, format!("{why}: {}", few(&late))))
     }
 
     /// Records what has moved so far, and what is lost.
     fn take_stock(&self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
-        let (_, saved) = verify::read_state(self.config, SOURCE)?;
+        let saved = self.selected_entries()?;
         summary.topics = saved.len();
         summary.messages = verify::copied_messages(&saved);
         let state_dir = &self.config.daemon.state_dir;
         let mut ledger = losses::read(state_dir, SOURCE);
         summary.losses.clone_from(&ledger.losses);
-        if self.request.accepts_losses && !ledger.losses.is_empty() {
-            ledger.apply(&LedgerChange::Acknowledge(ledger.last_number));
+        if summary.accepted_through > 0 {
+            ledger.apply(&LedgerChange::Acknowledge(summary.accepted_through));
             let written = losses::write(state_dir, SOURCE, &ledger);
             written.map_err(|error| (Exit::State, error.to_string()))?;
         }

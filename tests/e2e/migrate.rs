@@ -87,6 +87,14 @@ impl Rig {
         serde_json::from_str(text.lines().next().expect("a line")).expect("JSON")
     }
 
+    /// Adds a line to the mirror's table in the configuration.
+    fn add_key(&self, line: &str) {
+        let file = self.dir().join("tidegate.toml");
+        let text = std::fs::read_to_string(&file).expect("the file");
+        std::fs::write(&file, text.replace("kind = ", &format!("{line}\nkind = ")))
+            .expect("the file");
+    }
+
     fn follow(&self) -> Child {
         let mut command = self.command(&["--follow"]);
         command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program")
@@ -236,8 +244,34 @@ fn messages_that_retention_removes_between_passes_are_a_loss_until_it_is_accepte
     rig.says(&[], 1, &lost);
     assert_eq!(rig.json(&FINISH, 1)["result"], "lost_messages");
     assert_eq!(rig.copy().total(&rig.topic, PARTITIONS), 270);
-    rig.says(&["--accept-loss"], 0, &lost[..1]);
-    rig.says(&FINISH, 0, &["Moved 1 topic, 270 messages"]);
+    // Nothing is left to copy of these, and nobody has seen their loss.
+    rig.write(160..170);
+    rig.brokers.up.retain_from("shop", "orders", 0, 170).expect("a partition");
+    rig.says(&["--accept-loss"], 1, &[lost[0], "Lost 10 messages of shop/orders partition 0"]);
+    rig.says(&["--accept-loss"], 0, &[]);
+    rig.says(&FINISH, 0, &["Moved 1 topic, 280 messages"]);
+}
+
+#[test]
+fn a_copy_that_retention_has_shortened_is_reported() {
+    let Some(rig) = Rig::new() else { return };
+    rig.says(&[], 0, &[]);
+    rig.write(100..110);
+    rig.says(&[], 0, &[]);
+    rig.brokers.down.retain_from("shop", "orders", 0, 100).expect("a partition");
+    rig.says(&[], 0, &["found 0 equal", "the retention of the new cluster has already removed"]);
+}
+
+#[test]
+fn a_purge_that_leaves_the_topic_empty_is_judged_by_the_mirror() {
+    let Some(rig) = Rig::new() else { return };
+    rig.says(&["--include", "shop"], 0, &[]);
+    rig.add_key("reset_grace = \"3s\"");
+    rig.old().purge(&rig.topic);
+    rig.old().create_topic(&TopicName::new("other", "t"), 1);
+    rig.says(&[], 1, &["the copy has stopped", "to do:"]);
+    rig.old().create_topic(&TopicName::new("shop", "returns"), 1);
+    rig.says(&["--exclude", "shop/orders"], 0, &["1 topic, with 0 messages"]);
 }
 
 #[test]
@@ -278,12 +312,26 @@ fn a_stop_is_explained_and_the_operators_policy_is_kept() {
     rig.old().create_topic(&rig.topic, PARTITIONS);
     rig.write(500..510);
     rig.says(&[], 1, &["the copy has stopped", "history_changed"]);
-    let file = rig.dir().join("tidegate.toml");
-    let text = std::fs::read_to_string(&file).expect("the file");
-    let edited = text.replace("kind = ", "on_history_changed = \"restart\"\nkind = ");
-    std::fs::write(&file, edited).expect("the file");
+    rig.add_key("on_history_changed = \"restart\"");
     rig.says(&["--consumer", "mailer"], 0, &["found 20 equal"]);
     assert_eq!(rig.copy().total(&rig.topic, PARTITIONS), 220);
+}
+
+#[test]
+fn the_manuals_file_serves_a_password_that_no_connection_string_can_hold() {
+    let Some(rig) = Rig::new() else { return };
+    rig.brokers.up.set_user("reader", "p@ssword", &["read_streams"]).expect("a user");
+    let page = std::fs::read_to_string("docs/reference/migrate.md").expect("the manual");
+    let file = page.split("```").find_map(|it| it.strip_prefix("toml\n")).expect("an example");
+    let file = file.replace("10.0.0.1:8090", &rig.old().address());
+    let file = file
+        .replace("10.1.0.1:8090", &rig.copy().address())
+        .replace("\"iggy\", pass", "\"reader\", pass");
+    std::fs::create_dir(rig.dir()).expect("a directory");
+    std::fs::write(rig.dir().join("tidegate.toml"), file).expect("a file");
+    let output = rig.command(&[]).env_remove("TIDEGATE_FROM").output().expect("the program");
+    assert!(output.status.success(), "{output:?}");
+    rig.assert_exact();
 }
 
 #[test]

@@ -66,11 +66,11 @@ pub(super) fn summary(
     if !summary.copy_time.is_zero() {
         let copied = counted(summary.copied_messages, "message");
         let seconds = summary.copy_time.as_secs_f64();
-        let equal = HumanCount(summary.compared_messages.saturating_sub(summary.expired_messages));
+        let equal = HumanCount(summary.compared.equal);
         lines.push(format!("Copied {copied} in {seconds:.1} s, and found {equal} equal."));
     }
-    if summary.expired_messages > 0 {
-        let expired = counted(summary.expired_messages, "copied message");
+    if summary.compared.expired > 0 {
+        let expired = counted(summary.compared.expired, "copied message");
         lines.push(format!("Retention removed {expired} before they could be compared."));
     }
     for loss in &summary.losses {
@@ -81,11 +81,12 @@ pub(super) fn summary(
     if summary.has_unaccepted_losses() {
         lines.push("To go on without them, repeat this command with --accept-loss.".to_owned());
     }
+    lines.extend(warnings(summary).iter().map(|it| format!("warning: {it}")));
     match (summary.goal, summary.exit()) {
         (MigrationGoal::Finish, Exit::Ok) => lines.extend(finished(preview, summary, file)),
         (MigrationGoal::OnePass, Exit::Ok) => lines.push(
-            "The new cluster has all that the old one had when this pass began. Repeat the command \
-             at will. To move the clients, stop them and add --finish."
+            "This pass is complete. Repeat the command at will. To move the clients, stop them and \
+             add --finish."
                 .to_owned(),
         ),
         _ => {}
@@ -94,7 +95,7 @@ pub(super) fn summary(
 }
 
 fn finished(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> Vec<String> {
-    let mut lines = Vec::from_iter(warnings(summary).iter().map(|it| format!("warning: {it}")));
+    let mut lines = Vec::new();
     let topics = counted(summary.topics as u64, "topic");
     let messages = counted(summary.messages, "message");
     lines.push(match groups(summary) {
@@ -109,13 +110,18 @@ fn finished(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> V
     lines
 }
 
-/// The warnings of the cutover that the plan has not shown already.
+/// Leaves out the cutover's warning about consumers outside groups, which the plan has shown.
 fn warnings(summary: &PassSummary) -> Vec<String> {
-    let Some(cutover) = &summary.cutover else { return Vec::new() };
-    let shown =
-        cutover.readiness.warnings.iter().filter(|it| it.kind == kind::STANDALONE_CONSUMERS);
-    let shown = Vec::from_iter(shown.map(|it| &it.detail));
-    cutover.all_warnings().into_iter().filter(|it| !shown.contains(&it)).collect()
+    let shorter = "the retention of the new cluster has already removed old messages that the old \
+                   cluster still holds; `tidegate topics` shows each topic's limits";
+    let mut all = Vec::from_iter(summary.has_shorter_copy.then(|| shorter.to_owned()));
+    if let Some(cutover) = &summary.cutover {
+        let shown =
+            cutover.readiness.warnings.iter().find(|it| it.kind == kind::STANDALONE_CONSUMERS);
+        let is_new = |warning: &String| shown.is_none_or(|it| it.detail != *warning);
+        all.extend(cutover.all_warnings().into_iter().filter(is_new));
+    }
+    all
 }
 
 fn groups(summary: &PassSummary) -> Option<usize> {
@@ -166,8 +172,8 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Pat
         "pass": {
             "copied_messages": summary.copied_messages,
             "copy_seconds": summary.copy_time.as_secs_f64(),
-            "equal_messages": summary.compared_messages.saturating_sub(summary.expired_messages),
-            "expired_messages": summary.expired_messages,
+            "equal_messages": summary.compared.equal,
+            "expired_messages": summary.compared.expired,
         },
         "moved": {
             "topics": summary.topics,

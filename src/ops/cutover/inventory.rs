@@ -27,6 +27,21 @@ pub(crate) struct CopyProgress {
     pub position: Option<u64>,
     /// Upstream has no message at or above the position.
     pub is_copied: bool,
+    /// Whether the partition holds any message.
+    pub has_messages: bool,
+}
+
+impl CopyProgress {
+    /// Whether the mirror has yet to judge a log that is shorter than its position, or has yet to
+    /// record that all messages above the position have expired. No message is left to copy then.
+    pub fn awaits_verdict(&self) -> bool {
+        match self.position {
+            // A log whose only message has expired looks like an unused one.
+            Some(position) if position > self.end => position > 1,
+            Some(position) => position < self.end && !self.has_messages,
+            None => false,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -78,7 +93,8 @@ impl UpstreamInventory {
             let entry = saved.get(topic).and_then(|entries| entries.get(&id));
             let progress =
                 read_progress(&log, info.created_at, entry, &logs, options.follows_history).await?;
-            Ok(((topic.upstream.clone(), id), progress))
+            let has_messages = info.partition(id).is_some_and(|row| row.messages_count > 0);
+            Ok(((topic.upstream.clone(), id), CopyProgress { has_messages, ..progress }))
         });
         let partitions = partitions.await?.into_iter().collect();
         let refused = found.refused;
@@ -162,7 +178,7 @@ async fn read_progress(
         }
         _ => position.is_some(),
     };
-    Ok(CopyProgress { created_at, end, position, is_copied })
+    Ok(CopyProgress { created_at, end, position, is_copied, has_messages: true })
 }
 
 /// Whether the first message of a log that is too short contradicts the witness. If it does not,
@@ -180,8 +196,9 @@ mod tests {
     /// Each partition has a creation time, an end and a position.
     fn inventory(partitions: &[(u64, u64, Option<u64>)]) -> UpstreamInventory {
         let each = (0..).zip(partitions).map(|(id, &(created_at, end, position))| {
+            let is_copied = position >= Some(end);
             let progress =
-                CopyProgress { created_at, end, position, is_copied: position >= Some(end) };
+                CopyProgress { created_at, end, position, is_copied, has_messages: true };
             ((TopicName::new("s", "t"), id), progress)
         });
         UpstreamInventory { partitions: each.collect(), ..UpstreamInventory::default() }

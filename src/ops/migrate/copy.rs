@@ -90,8 +90,13 @@ impl BacklogCopy<'_> {
             let problems = self.source.problems()?;
             return Err((Exit::Findings, explain("the copy has stopped", &problems)));
         }
+        // An empty topic has no offsets that could be behind.
+        if self.source.status()?["totals"]["pending_topics_since"].is_string() {
+            return Ok(false);
+        }
         match take_inventory(self.config, connections) {
-            Ok(now) => Ok(now.behind(first).next().is_none()),
+            Ok(now) => Ok(now.behind(first).next().is_none()
+                && !now.partitions.values().any(|log| log.awaits_verdict())),
             Err((Exit::Peer, _)) => Ok(false),
             Err(failure) => Err(failure),
         }

@@ -272,11 +272,10 @@ impl MigrationSettings {
             }
         }
         let source = table_at(root, &["sources", SOURCE]);
-        if !(self.include.is_empty() && self.exclude.is_empty()) {
-            let all = [("*".to_owned(), "*".to_owned())];
-            let include = if self.include.is_empty() { &all[..] } else { &self.include };
-            source.insert("include".into(), patterns(include));
-            source.insert("exclude".into(), patterns(&self.exclude));
+        for (key, list) in [("include", &self.include), ("exclude", &self.exclude)] {
+            if !list.is_empty() {
+                source.insert(key.into(), patterns(list));
+            }
         }
         for name in &self.consumers {
             let consumer = name.parse::<u32>().map_or_else(|_| literal(name), Value::from);

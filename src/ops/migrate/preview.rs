@@ -129,6 +129,9 @@ fn not_moved(plan: &MirrorDryRun, readiness: &CutoverReadiness) -> Vec<String> {
     }
     let age = "the age of the messages, so their expiry counts anew from the copy";
     add(age, names(&|topic| topic.has_expiry));
+    let beyond = "the oldest messages of topics that exceed their size limit, because the new \
+                  cluster enforces it; to keep them, raise the limit on the old cluster first";
+    add(beyond, names(&|topic| topic.exceeds_size_limit));
     let selected = &plan.selected;
     add("the excluded topics", selected.excluded.iter().map(ToString::to_string).collect());
     let skipped = selected.skipped.iter().map(|(name, _)| name.to_string());

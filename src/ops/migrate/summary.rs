@@ -5,23 +5,25 @@ use std::time::Duration;
 use super::{MigrationGoal, MigrationRequest};
 use crate::ops::cutover::summary::{CutoverObstacle, CutoverSummary, few};
 use crate::ops::exit::{CommandFailure, Exit};
+use crate::ops::verify::compared_ends::NewlyCompared;
 use crate::status::losses::Loss;
 
 pub(crate) struct PassSummary {
     pub goal: MigrationGoal,
     pub is_dry_run: bool,
-    pub accepts_losses: bool,
     /// The topics and the messages that all passes together have moved.
     pub topics: usize,
     pub messages: u64,
     /// The figures of this pass.
     pub copied_messages: u64,
     pub copy_time: Duration,
-    pub compared_messages: u64,
-    /// The copied messages that retention has removed before they could be compared.
-    pub expired_messages: u64,
+    pub compared: NewlyCompared,
+    /// Whether the new cluster's retention has removed messages that the old one still holds.
+    pub has_shorter_copy: bool,
     /// The losses that no earlier pass has accepted.
     pub losses: Vec<Loss>,
+    /// The number of the last loss that the operator accepts in this run.
+    pub accepted_through: u64,
     pub cutover: Option<CutoverSummary>,
     pub failure: Option<CommandFailure>,
 }
@@ -31,37 +33,34 @@ impl PassSummary {
         PassSummary {
             goal: request.goal,
             is_dry_run: request.is_dry_run,
-            accepts_losses: request.accepts_losses,
             topics: 0,
             messages: 0,
             copied_messages: 0,
             copy_time: Duration::ZERO,
-            compared_messages: 0,
-            expired_messages: 0,
+            compared: NewlyCompared::default(),
+            has_shorter_copy: false,
             losses: Vec::new(),
+            accepted_through: 0,
             cutover: None,
             failure: None,
         }
     }
 
     pub fn has_unaccepted_losses(&self) -> bool {
-        !self.losses.is_empty() && !self.accepts_losses
+        self.losses.iter().any(|loss| loss.number > self.accepted_through)
     }
 
     /// Fails unless the clients can move to the new cluster.
     pub(super) fn add_cutover(&mut self, cutover: CutoverSummary) -> Result<(), CommandFailure> {
         let cutover = self.cutover.insert(cutover);
         cutover.failure.clone().map_or(Ok(()), Err)?;
-        let missing = Vec::from_iter(cutover.missing.iter().map(|it| it.text(&cutover.from)));
         if cutover.is_cut_over {
-            let why = "the old cluster has received messages since the cutover, and they are not \
-                       copied; `tidegate tail` can save them";
-            let late = (Exit::Findings, format!("{why}: {}", few(&missing)));
-            return if missing.is_empty() { Ok(()) } else { Err(late) };
+            return Ok(());
         }
         // The copy was complete a moment ago, so only a producer can have put it behind.
         let writes = [CutoverObstacle::UpstreamGrows, CutoverObstacle::Behind];
         if writes.iter().any(|obstacle| cutover.obstacles.contains_key(obstacle)) {
+            let missing = Vec::from_iter(cutover.missing.iter().map(|it| it.text(&cutover.from)));
             let why = format!(
                 "a client still writes to the old cluster ({}); stop it, and repeat this command",
                 few(&missing)

@@ -29,6 +29,14 @@ struct ComparedEnd {
     end: u64,
 }
 
+/// The copied messages that a comparison has covered for the first time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NewlyCompared {
+    pub equal: u64,
+    /// Retention has removed these before they could be compared.
+    pub expired: u64,
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ComparedEnds(BTreeMap<(TopicName, u32), ComparedEnd>);
 
@@ -69,15 +77,26 @@ impl ComparedEnds {
     }
 
     /// Adds the equal partitions of a comparison. `saved` was read before that began.
-    pub fn add(&mut self, saved: &SavedEntries, verified: &Verified) {
+    pub fn add(&mut self, saved: &SavedEntries, verified: &Verified) -> NewlyCompared {
         let is_equal = |verdict: &VerifyVerdict| {
             matches!(verdict, VerifyVerdict::Equal | VerifyVerdict::NothingToCompare)
         };
+        let mut new = NewlyCompared::default();
         for outcome in verified.outcomes.iter().filter(|it| is_equal(&it.verdict)) {
-            if let Some((entry, end)) = super::entry_of(saved, outcome).zip(outcome.position) {
-                self.set(entry, end.min(entry.position));
-            }
+            let Some((entry, end)) = super::entry_of(saved, outcome).zip(outcome.position) else {
+                continue;
+            };
+            let (start, end) = (self.end_of(entry), end.min(entry.position));
+            let spans = OffsetSpan::all(entry).into_iter();
+            let count: u64 =
+                spans.map(|it| it.to.min(end).saturating_sub(it.from.max(start))).sum();
+            // The tally also has the last message of the earlier comparison.
+            let equal = count.min(outcome.tally.compared);
+            new.equal += equal;
+            new.expired += count - equal;
+            self.set(entry, end);
         }
+        new
     }
 
     fn set(&mut self, entry: &FeedState, end: u64) {
@@ -85,16 +104,6 @@ impl ComparedEnds {
         let (stream, topic) = (upstream.stream.to_string(), upstream.topic.to_string());
         let end = ComparedEnd { stream, topic, partition: *partition, epoch: *epoch, end };
         self.0.insert((upstream.clone(), *partition), end);
-    }
-
-    /// How many of the copied messages lie below the ends.
-    pub fn message_count(&self, saved: &SavedEntries) -> u64 {
-        let of_entry = |entry: &FeedState| {
-            let end = self.end_of(entry);
-            let spans = OffsetSpan::all(entry).into_iter();
-            spans.map(move |span| span.to.min(end).saturating_sub(span.from))
-        };
-        saved.values().flat_map(BTreeMap::values).flat_map(of_entry).sum()
     }
 }
 

@@ -52,6 +52,8 @@ pub(crate) struct TopicDryRun {
     /// The options of the upstream topic that the destination cluster does not have.
     pub unknown_options: Vec<&'static str>,
     pub has_expiry: bool,
+    /// Whether the upstream topic is larger than its size limit, which the copy would enforce.
+    pub exceeds_size_limit: bool,
     /// The size of the upstream topic.
     pub stored_bytes: u64,
     /// The messages to copy.
@@ -204,6 +206,7 @@ impl<'a> DryRunInput<'a> {
             options,
             unknown_options: unknown_options.unwrap_or_default(),
             has_expiry: up.is_some_and(|it| !matches!(it.message_expiry, 0 | u64::MAX)),
+            exceeds_size_limit: up.is_some_and(|it| it.max_size != 0 && it.size > it.max_size),
             stored_bytes: up.map_or(0, |it| it.size),
             messages: 0,
             bytes: 0,
