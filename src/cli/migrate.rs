@@ -98,7 +98,7 @@ fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
         quiet_period: args.quiet_period,
         connect: &|| SourceHandle::connect(SOURCE, &config_file, &DaemonFlags::default()),
     };
-    migrate(&request, &mut TerminalDisplay::new(args.json, config_file.clone()))
+    migrate(&request, &mut TerminalDisplay::new(args.json, &dir))
 }
 
 fn connection_string(flag: Option<&str>, variable: &str) -> Option<Secret> {

@@ -36,11 +36,15 @@ use super::verify::{self, SavedEntries, VerifyRequest, VerifyScope, VerifyStart}
 use super::{readiness, topics};
 use crate::config::Config;
 use crate::control::losses;
-use crate::control::offsets::Rules;
+use crate::control::offsets::{Report, Rules};
 use crate::status::losses::LedgerChange;
 
 /// The pause between two passes of `--follow`.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(5);
+
+/// Follows the remedies of other commands, which expect a daemon that keeps running.
+const REPEAT: &str = "Repeat this command to continue, also where a remedy says to run, reload or \
+                      restart the daemon.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MigrationGoal {
@@ -100,6 +104,10 @@ pub(crate) fn migrate(
     let mut summary = PassSummary::new(request);
     if !preview.refusals.is_empty() {
         summary.failure = Some((Exit::Findings, preview.refusals.join("\n")));
+        if !request.is_dry_run {
+            // The remedies name the configuration file.
+            dir.save(&file, lock)?;
+        }
     } else if request.is_dry_run && request.goal == MigrationGoal::Finish {
         let why = "--finish would refuse, for the reasons that are listed above".to_owned();
         summary.failure = (!preview.obstacles.is_empty()).then_some((Exit::Findings, why));
@@ -134,7 +142,7 @@ impl Migration<'_> {
         let dir = self.request.dir;
         // The daemon must not copy a partition anew while the record says that it was compared.
         let (_, saved) = verify::read_state(self.config, SOURCE)?;
-        let mut earlier_messages = verify::copied_messages(&self.selected_entries()?);
+        let mut earlier_messages = self.sent_messages()?;
         let mut compared = ComparedEnds::read(&dir.compared_file()).valid_for(&saved);
         compared.write(&dir.compared_file())?;
         dir.end_pause()?;
@@ -149,13 +157,14 @@ impl Migration<'_> {
         loop {
             outcome = outcome.and_then(|()| self.compare(&mut compared, summary));
             self.take_stock(summary)?;
-            summary.copied_messages = summary.messages.saturating_sub(earlier_messages);
+            let sent_messages = self.sent_messages()?;
+            summary.copied_messages = sent_messages.saturating_sub(earlier_messages);
             // An outage ends by itself, but only the operator can mend any other failure.
             let can_go_on = matches!(outcome, Ok(()) | Err((Exit::Peer, _)));
             let Some(daemon) = daemon.as_mut().filter(|_| can_go_on) else { return outcome };
             summary.failure = outcome.err();
             self.display.show_summary(self.preview, summary);
-            earlier_messages = summary.messages;
+            earlier_messages = sent_messages;
             *summary = PassSummary::new(self.request);
             std::thread::sleep(FOLLOW_PAUSE);
             daemon.require_running()?;
@@ -202,12 +211,31 @@ impl Migration<'_> {
                 return Err((verified.exit(), verified.text()));
             }
         }
-        summary.has_shorter_copy = self.has_shorter_copy()?;
+        self.add_warnings(summary)
+    }
+
+    fn add_warnings(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
+        let offsets = self.compare_offsets()?;
+        // A comparison passes over the messages that the new cluster's retention has removed.
+        if offsets.has_shorter_copy {
+            let why = "the retention of the new cluster has already removed old messages that the \
+                       old cluster still holds; `tidegate topics` shows each topic's limits";
+            summary.warnings.push(why.to_owned());
+        }
+        let named = &self.config.mirror_options(SOURCE).standalone_consumers;
+        for consumer in Rules::default().with_standalone(named).standalone {
+            if offsets.problems.is_empty()
+                && !offsets.groups.iter().any(|it| it.consumer == consumer)
+            {
+                let why = "has no offset on the old cluster; check the name given to --consumer";
+                summary.warnings.push(format!("{consumer} {why}"));
+            }
+        }
         Ok(())
     }
 
-    /// A comparison passes over the messages that the new cluster's retention has removed.
-    fn has_shorter_copy(&mut self) -> Result<bool, CommandFailure> {
+    /// Finds out what a sync of the consumer offsets would do.
+    fn compare_offsets(&mut self) -> Result<Report, CommandFailure> {
         let config = self.config;
         let mirror = directory::mirror(config)?;
         let saved = self.selected_entries()?;
@@ -218,7 +246,13 @@ impl Migration<'_> {
         let examined = self
             .connections
             .run(async |both| readiness::examine(config, both, source, copies, rules).await);
-        Ok(examined.1.has_shorter_copy)
+        Ok(examined.1)
+    }
+
+    /// The mirror's own count, which also grows while it appends a log that has begun anew.
+    fn sent_messages(&self) -> Result<u64, CommandFailure> {
+        let (_, saved) = verify::read_state(self.config, SOURCE)?;
+        Ok(saved.values().flat_map(BTreeMap::values).map(|entry| entry.counters.messages).sum())
     }
 
     /// The saved positions, without those of topics that have been excluded since.
@@ -230,26 +264,33 @@ impl Migration<'_> {
         Ok(saved)
     }
 
-    /// Fails if a client has written to the old cluster since the cutover.
+    /// Fails if the old cluster has messages or consumer offsets that the cutover has not moved.
     fn require_no_news(&mut self) -> Result<(), CommandFailure> {
         let now = copy::take_inventory(self.config, &mut self.connections)?;
         let late =
             now.behind(&now).filter(|(_, log)| log.has_messages).map(|((topic, id), log)| {
                 format!("{topic} partition {id} from offset {}", log.position.unwrap_or(0))
             });
-        let late = Vec::from_iter(late);
+        let mut late = Vec::from_iter(late);
+        let groups = self.compare_offsets()?.groups.into_iter().filter(|it| !it.moves.is_empty());
+        late.extend(groups.map(|group| format!("the offsets of {}", group.name())));
         if late.is_empty() {
             return Ok(());
         }
-        let why = "the old cluster has received messages since the cutover, and they are not \
-                   copied; `tidegate tail` can save them";
-        Err((Exit::Findings, format!("{why}: {}", few(&late))))
+        let why = format!(
+            "the cutover is over, and has not moved this: {}\n{} Otherwise, `tidegate tail` can \
+             save late messages.",
+            few(&late),
+            self.request.dir.how_to_finish_again()
+        );
+        Err((Exit::Findings, why))
     }
 
     /// Records what has moved so far, and what is lost.
     fn take_stock(&self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
         let saved = self.selected_entries()?;
-        summary.topics = saved.len();
+        // A topic without partitions has no position.
+        summary.topics = saved.len().max(self.preview.plan.topics.len());
         summary.messages = verify::copied_messages(&saved);
         let state_dir = &self.config.daemon.state_dir;
         let mut ledger = losses::read(state_dir, SOURCE);

@@ -212,6 +212,7 @@ fn a_destination_with_other_messages_is_refused_before_anything_is_copied() {
     }
     rig.says(&[], 1, &["shop/returns", "--exclude leaves them out"]);
     assert_eq!(rig.copy().topic(&rig.topic), None);
+    assert!(rig.dir().join("tidegate.toml").exists(), "the remedies name this file");
     rig.says(&["--exclude", "shop/returns"], 0, &["Copied 200 messages"]);
     rig.says(&FINISH, 0, &["the excluded topics (shop/returns)", "Moved 1 topic,"]);
     assert_eq!(rig.copy().end(&other, 0), 1);
@@ -229,8 +230,13 @@ fn a_pass_ends_while_a_client_writes_and_the_finish_refuses() {
 
     rig.says(&FINISH, 0, &["An earlier run has moved 1 topic"]);
     rig.says(&[], 2, &["is finished"]);
-    rig.write(0..3);
-    rig.says(&FINISH, 1, &["has received messages since the cutover"]);
+    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
+    rig.says(&FINISH, 1, &["has not moved this: the offsets of", "billing"]);
+    rig.write(1_000_000..1_000_003);
+    rig.says(&FINISH, 1, &["shop/orders partition 0 from offset", "migration.cutover and run"]);
+    std::fs::remove_file(rig.dir().join("state/migration.cutover")).expect("the marker");
+    rig.says(&FINISH, 0, &["Copied 6 messages", "1 consumer group."]);
+    rig.assert_exact();
 }
 
 #[test]
@@ -332,6 +338,16 @@ fn the_manuals_file_serves_a_password_that_no_connection_string_can_hold() {
     let output = rig.command(&[]).env_remove("TIDEGATE_FROM").output().expect("the program");
     assert!(output.status.success(), "{output:?}");
     rig.assert_exact();
+}
+
+#[test]
+fn swapped_clusters_are_refused_and_mistyped_names_are_reported() {
+    let Some(rig) = Rig::new() else { return };
+    let typos = ["--consumer", "mailr", "--exclude", "shop/ordrs"];
+    rig.says(&typos, 0, &["mailr\" has no offset on the old cluster", "shop/ordrs"]);
+    std::fs::remove_dir_all(rig.dir()).expect("the directory");
+    let [old, new] = [rig.old(), rig.copy()].map(|it| format!("iggy://iggy:iggy@{}", it.address()));
+    rig.says(&["--from", &new, "--to", &old, "--finish"], 1, &["whether the two are swapped"]);
 }
 
 #[test]

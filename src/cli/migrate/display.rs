@@ -2,7 +2,6 @@
 //! on standard error. That is a bar on a terminal, and a line now and then elsewhere.
 #![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
@@ -10,6 +9,7 @@ use indicatif::{HumanBytes, HumanDuration, ProgressBar, ProgressFinish, Progress
 use super::text;
 use crate::cli::{report, verify};
 use crate::ops::migrate::copy::CopyProgress;
+use crate::ops::migrate::directory::MigrationDir;
 use crate::ops::migrate::preview::MigrationPreview;
 use crate::ops::migrate::summary::PassSummary;
 use crate::ops::migrate::{MigrationDisplay, MigrationGoal};
@@ -17,9 +17,9 @@ use crate::ops::migrate::{MigrationDisplay, MigrationGoal};
 /// The time between two lines of progress without a terminal, and before the first.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) struct TerminalDisplay {
+pub(super) struct TerminalDisplay<'a> {
     is_json: bool,
-    config_file: PathBuf,
+    dir: &'a MigrationDir,
     /// The bar of the copy that is under way, and when its next line is due.
     copy: Option<(ProgressBar, Instant)>,
     /// The last step and the last problems, which are not repeated.
@@ -28,10 +28,10 @@ pub(super) struct TerminalDisplay {
     passes: u64,
 }
 
-impl TerminalDisplay {
-    pub fn new(is_json: bool, config_file: PathBuf) -> TerminalDisplay {
+impl TerminalDisplay<'_> {
+    pub fn new(is_json: bool, dir: &MigrationDir) -> TerminalDisplay<'_> {
         let (step, problems) = Default::default();
-        TerminalDisplay { is_json, config_file, copy: None, step, problems, passes: 0 }
+        TerminalDisplay { is_json, dir, copy: None, step, problems, passes: 0 }
     }
 
     /// Whether progress is shown. The later passes of `--follow` are short, and print one line.
@@ -40,7 +40,7 @@ impl TerminalDisplay {
     }
 }
 
-impl MigrationDisplay for TerminalDisplay {
+impl MigrationDisplay for TerminalDisplay<'_> {
     fn show_preview(&mut self, preview: &MigrationPreview) {
         if !self.is_json {
             report::out(&text::preview(preview));
@@ -92,9 +92,9 @@ impl MigrationDisplay for TerminalDisplay {
         self.copy = None;
         self.passes += 1;
         if self.is_json {
-            return report::out(&text::json(preview, summary, &self.config_file).to_string());
+            return report::out(&text::json(preview, summary, self.dir).to_string());
         }
-        let mut lines = text::summary(preview, summary, &self.config_file);
+        let mut lines = text::summary(preview, summary, self.dir);
         if summary.goal == MigrationGoal::Follow && self.passes == 1 && !summary.is_dry_run {
             lines.push(
                 "Copying continues until Ctrl-C. Then run this command with --finish.".into(),

@@ -1,7 +1,6 @@
 //! Renders the plan and the result of a migration's pass, as text and as JSON.
 
 use std::cmp::Reverse;
-use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::{Value, json};
@@ -10,7 +9,7 @@ use crate::cli::report;
 use crate::ops::check::online::dry_run::TopicDryRun;
 use crate::ops::exit::Exit;
 use crate::ops::migrate::MigrationGoal;
-use crate::ops::migrate::directory::SOURCE;
+use crate::ops::migrate::directory::{MigrationDir, SOURCE};
 use crate::ops::migrate::preview::{ClusterFacts, MigrationPreview};
 use crate::ops::migrate::summary::PassSummary;
 use crate::status::advice::{escape_unprintable, shell_word};
@@ -57,7 +56,7 @@ pub(super) fn preview(preview: &MigrationPreview) -> String {
 pub(super) fn summary(
     preview: &MigrationPreview,
     summary: &PassSummary,
-    file: &Path,
+    dir: &MigrationDir,
 ) -> Vec<String> {
     let mut lines = Vec::new();
     if summary.is_dry_run {
@@ -71,7 +70,7 @@ pub(super) fn summary(
     }
     if summary.compared.expired > 0 {
         let expired = counted(summary.compared.expired, "copied message");
-        lines.push(format!("Retention removed {expired} before they could be compared."));
+        lines.push(format!("Retention has removed {expired} before the comparison."));
     }
     for loss in &summary.losses {
         let count = if loss.count > 0 { counted(loss.count, "message") } else { "messages".into() };
@@ -81,9 +80,9 @@ pub(super) fn summary(
     if summary.has_unaccepted_losses() {
         lines.push("To go on without them, repeat this command with --accept-loss.".to_owned());
     }
-    lines.extend(warnings(summary).iter().map(|it| format!("warning: {it}")));
+    lines.extend(warnings(preview, summary).iter().map(|it| format!("warning: {it}")));
     match (summary.goal, summary.exit()) {
-        (MigrationGoal::Finish, Exit::Ok) => lines.extend(finished(preview, summary, file)),
+        (MigrationGoal::Finish, Exit::Ok) => lines.extend(finished(preview, summary, dir)),
         (MigrationGoal::OnePass, Exit::Ok) => lines.push(
             "This pass is complete. Repeat the command at will. To move the clients, stop them and \
              add --finish."
@@ -94,27 +93,27 @@ pub(super) fn summary(
     lines
 }
 
-fn finished(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> Vec<String> {
+fn finished(preview: &MigrationPreview, summary: &PassSummary, dir: &MigrationDir) -> Vec<String> {
     let mut lines = Vec::new();
     let topics = counted(summary.topics as u64, "topic");
     let messages = counted(summary.messages, "message");
-    lines.push(match groups(summary) {
-        Some(groups) => {
-            let groups = counted(groups as u64, "consumer group");
-            format!("Moved {topics}, {messages} and {groups}.")
-        }
-        None => format!("An earlier run has moved {topics} and {messages}."),
-    });
-    lines.push(format!("Now start the clients on {}.", preview.new.address));
-    lines.push(way_back(preview, file));
+    if let Some(groups) = groups(summary) {
+        let groups = counted(groups as u64, "consumer group");
+        lines.push(format!("Moved {topics}, {messages} and {groups}."));
+        lines.push(format!("Now start the clients on {}.", preview.new.address));
+    } else {
+        lines.push(format!("An earlier run has moved {topics} and {messages}."));
+        let again = dir.how_to_finish_again();
+        lines.push(format!("This run has copied nothing, not even permissions. {again}"));
+    }
+    lines.push(way_back(preview, dir));
     lines
 }
 
 /// Leaves out the cutover's warning about consumers outside groups, which the plan has shown.
-fn warnings(summary: &PassSummary) -> Vec<String> {
-    let shorter = "the retention of the new cluster has already removed old messages that the old \
-                   cluster still holds; `tidegate topics` shows each topic's limits";
-    let mut all = Vec::from_iter(summary.has_shorter_copy.then(|| shorter.to_owned()));
+fn warnings(preview: &MigrationPreview, summary: &PassSummary) -> Vec<String> {
+    let exclusions = preview.plan.selected.unmatched_exclusions.iter().map(|it| it.0.clone());
+    let mut all = Vec::from_iter(exclusions.chain(summary.warnings.iter().cloned()));
     if let Some(cutover) = &summary.cutover {
         let shown =
             cutover.readiness.warnings.iter().find(|it| it.kind == kind::STANDALONE_CONSUMERS);
@@ -128,14 +127,14 @@ fn groups(summary: &PassSummary) -> Option<usize> {
     summary.cutover.as_ref()?.synced_groups()
 }
 
-fn way_back(preview: &MigrationPreview, file: &Path) -> String {
+fn way_back(preview: &MigrationPreview, dir: &MigrationDir) -> String {
     let unchanged = "To go back, start the clients on the old cluster, which was not changed.";
-    let file = shell_word(&file.to_string_lossy());
+    let file = shell_word(&dir.config_file().to_string_lossy());
     match preview.old.dialect.is_translated() {
         false => format!(
             "{unchanged} If they have written to the new one, first copy their messages back: run \
              `tidegate failback {SOURCE} --config {file}` and `tidegate run --config {file}`, and \
-             then cut over."
+             in another terminal `tidegate cutover {SOURCE} --config {file}`."
         ),
         true => format!(
             "{unchanged} What they write to the new one cannot be copied back, because Tidegate \
@@ -145,7 +144,7 @@ fn way_back(preview: &MigrationPreview, file: &Path) -> String {
     }
 }
 
-pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Path) -> Value {
+pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, dir: &MigrationDir) -> Value {
     let cluster =
         |it: &ClusterFacts| json!({"address": it.address, "version": it.dialect.to_string()});
     let topic = |it: &TopicDryRun| {
@@ -163,7 +162,7 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Pat
     json!({
         "result": summary.result(),
         "dry_run": summary.is_dry_run,
-        "config": file,
+        "config": dir.config_file(),
         "from": cluster(&preview.old),
         "to": cluster(&preview.new),
         "plan": Vec::from_iter(preview.plan.topics.iter().map(topic)),
@@ -181,8 +180,8 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, file: &Pat
             "groups": groups(summary),
         },
         "losses": Vec::from_iter(losses),
-        "warnings": warnings(summary),
-        "way_back": is_finished.then(|| way_back(preview, file)),
+        "warnings": warnings(preview, summary),
+        "way_back": is_finished.then(|| way_back(preview, dir)),
         "failure": summary.failure.as_ref().map(|(_, why)| why),
     })
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::MigrationDisplay;
 use super::directory::{self, SOURCE};
+use super::{MigrationDisplay, REPEAT};
 use crate::admin_client::ClusterAdmin;
 use crate::batch::TopicName;
 use crate::config::Config;
@@ -148,7 +148,6 @@ fn backlog_by_topic<'a>(
 }
 
 fn explain(what: &str, problems: &[String]) -> String {
-    let next = "Repeat this command to continue, also in place of a reload or a restart.";
-    let lines = [what].into_iter().chain(problems.iter().map(String::as_str)).chain([next]);
+    let lines = [what].into_iter().chain(problems.iter().map(String::as_str)).chain([REPEAT]);
     Vec::from_iter(lines).join("\n")
 }

@@ -223,6 +223,15 @@ impl MigrationDir {
         is_cut_over.map_err(|error| self.failed(error))
     }
 
+    pub fn how_to_finish_again(&self) -> String {
+        let marker = Pauses::new(&self.state_dir(), &FileFaults::default()).cutover_marker(SOURCE);
+        format!(
+            "If no client has written to the new cluster yet, you can remove {} and run --finish \
+             again, which then copies new messages, offsets and permissions.",
+            marker.display()
+        )
+    }
+
     /// Ends the pause that an interrupted cutover has left.
     pub(super) fn end_pause(&self) -> Result<(), CommandFailure> {
         let ended =

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::REPEAT;
 use super::directory::{self, SOURCE};
 use crate::admin_client::AdminError;
 use crate::config::{Config, TopicPlan};
@@ -70,12 +71,22 @@ impl MigrationPreview {
         let mut blocked = plan.topics.iter().filter(|it| it.action == TopicAction::Blocked);
         let mut refusals = Vec::new();
         if blocked.any(|it| !is_left_to_daemon(&it.name)) || !plan.selected.refused.is_empty() {
-            refusals.push("some topics cannot be copied; --exclude leaves them out".to_owned());
+            let why = "some topics cannot be copied; --exclude leaves them out. If a rehearsal has \
+                       filled a topic of the new cluster, you can delete it there.";
+            refusals.push(why.to_owned());
             refusals.extend(of_topics.iter().map(Finding::text));
+            refusals.push(REPEAT.to_owned());
+        }
+        let returning = Vec::from_iter(plan.selected.skipped.iter().map(|it| it.0.to_string()));
+        if !returning.is_empty() {
+            refusals.push(format!(
+                "some topics of --from are copies from the cluster of --to ({}); check whether the \
+                 two are swapped, or leave these topics out with --exclude",
+                few(&returning)
+            ));
         }
         if !unmatched.is_empty() {
-            refusals
-                .push(format!("the old cluster lacks what --include names: {}", few(&unmatched)));
+            refusals.push(format!("the old cluster lacks the topics to copy: {}", few(&unmatched)));
         }
         Ok(MigrationPreview {
             old: ClusterFacts { address: mirror.from.addresses.join(", "), dialect: old },
@@ -134,8 +145,6 @@ fn not_moved(plan: &MirrorDryRun, readiness: &CutoverReadiness) -> Vec<String> {
     add(beyond, names(&|topic| topic.exceeds_size_limit));
     let selected = &plan.selected;
     add("the excluded topics", selected.excluded.iter().map(ToString::to_string).collect());
-    let skipped = selected.skipped.iter().map(|(name, _)| name.to_string());
-    add("the topics that are copies from the new cluster", skipped.collect());
     let deleted = selected.deleted.iter().map(|it| it.upstream.to_string());
     add("the deletion of topics that were copied before; their copies stay", deleted.collect());
     lines

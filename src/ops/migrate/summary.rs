@@ -18,8 +18,7 @@ pub(crate) struct PassSummary {
     pub copied_messages: u64,
     pub copy_time: Duration,
     pub compared: NewlyCompared,
-    /// Whether the new cluster's retention has removed messages that the old one still holds.
-    pub has_shorter_copy: bool,
+    pub warnings: Vec<String>,
     /// The losses that no earlier pass has accepted.
     pub losses: Vec<Loss>,
     /// The number of the last loss that the operator accepts in this run.
@@ -38,7 +37,7 @@ impl PassSummary {
             copied_messages: 0,
             copy_time: Duration::ZERO,
             compared: NewlyCompared::default(),
-            has_shorter_copy: false,
+            warnings: Vec::new(),
             losses: Vec::new(),
             accepted_through: 0,
             cutover: None,

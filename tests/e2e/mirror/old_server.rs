@@ -318,10 +318,13 @@ fn a_routed_mirror_reads_across_a_restart() {
     daemon.stop();
 }
 
+/// Carries out the first remedy of READ_ONLY_SERVER.
 #[test]
 fn it_is_refused_as_a_destination() {
     each(&[true, false], |has_topic| {
-        let Some(migration) = Migration::new("it_is_refused_as_a_destination", 1) else { return };
+        let Some(mut migration) = Migration::new("it_is_refused_as_a_destination", 1) else {
+            return;
+        };
         let rig = &migration.rig;
         migration.brokers.down.set_server_version(ServerVersion::V0_8);
         if *has_topic {
@@ -334,6 +337,12 @@ fn it_is_refused_as_a_destination() {
         shows(&mut daemon, "can only be read");
         let writes = || migration.brokers.down.old_behaviour(|old| old.writes);
         throughout(Duration::from_millis(300), "no write", || writes() == 0);
+
+        let Some(newer) = Loopbacks::start("it_is_refused_as_a_destination") else { return };
+        let destination = &newer.pair.down;
+        migration.rig.set(|config| config.down_addresses(&[destination.address()]));
+        migration.succeeds(&["reload"]);
+        eventually(limit(), "the copy", || when(destination.end(&migration.rig.topic, 0) == 10));
         daemon.stop();
     });
 }

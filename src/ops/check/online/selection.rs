@@ -34,7 +34,7 @@ pub(crate) struct Selected {
     /// Set if the patterns select topics whose messages also arrive by a shorter way.
     pub second_copies: Option<Finding>,
     /// The entries of `exclude` that match no topic, each as a description and as advice.
-    unmatched_exclusions: Vec<(String, String)>,
+    pub unmatched_exclusions: Vec<(String, String)>,
     /// Why the lists are incomplete.
     pub failure: Option<AdminError>,
 }
