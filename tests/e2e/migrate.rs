@@ -251,6 +251,7 @@ fn messages_that_retention_removes_between_passes_are_a_loss_until_it_is_accepte
     assert_eq!(rig.json(&FINISH, 1)["result"], "lost_messages");
     assert_eq!(rig.copy().total(&rig.topic, PARTITIONS), 270);
     // Nothing is left to copy of these, and nobody has seen their loss.
+    rig.add_key("reset_grace = \"3s\"");
     rig.write(160..170);
     rig.brokers.up.retain_from("shop", "orders", 0, 170).expect("a partition");
     rig.says(&["--accept-loss"], 1, &[lost[0], "Lost 10 messages of shop/orders partition 0"]);

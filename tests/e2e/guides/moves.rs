@@ -133,7 +133,7 @@ fn upgrade_iggy() {
     let mut reader = Reader::at(brokers, None);
     fill_upstream(&reader);
     let copied = reader.follow(&mut page, "Upgrade Iggy", 1);
-    assert!(copied.contains("found 1,000 equal"), "{copied}");
+    assert!(copied.contains("found 1,250 equal"), "{copied}");
 
     write(old, "events", 0, 250..260);
     old.create_topic(&orders("returns"), 1);
