@@ -83,7 +83,8 @@ impl RequestWindow {
             last_ticket: 0,
             answers: VecDeque::new(),
             read_ahead: ReadAhead::default(),
-            lanes: PacedLanes::new(max_connections.0),
+            // The first connection carries no backlog, so it is not one of the paced lanes.
+            lanes: PacedLanes::new(max_connections.0 - 1),
             round_trip: None,
         }
     }
@@ -174,7 +175,8 @@ impl RequestWindow {
         }
         let PlannedRequest { purpose, call, limit, expected_bytes, backlog } = request;
         let has_backlog = backlog.is_some_and(|backlog| backlog.message_count() > 0);
-        let spare_lanes = if has_backlog { self.lanes.lanes_for(expected_bytes) - 1 } else { 0 };
+        let lanes = self.lanes.lanes_for(expected_bytes);
+        let spare_lanes = if has_backlog && lanes > 1 { lanes } else { 0 };
         self.lanes.begin_poll(now, ticket, expected_bytes);
         let sent =
             SentRequest { purpose: Some(purpose), asked_at: now.mono, limit, expected_bytes };
