@@ -325,11 +325,14 @@ fn a_save_is_on_disk_when_its_event_comes() {
 #[test]
 fn snapshots_come_twice_a_second_and_show_a_turning_pinned_loop() {
     both(|driver| {
+        let started = std::time::Instant::now();
         let mut rig = Rig::start(driver, |now, _, _| Some(now.mono + Duration::from_millis(1200)));
         rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
         drained(rig.letter());
         let snapshots = rig.stop();
-        assert!((2..=4).contains(&snapshots.len()), "{} snapshots", snapshots.len());
+        // One comes at the start, one at the end, and one at each half second of a shared clock.
+        let most = 2 + started.elapsed().as_millis().div_ceil(500) as usize;
+        assert!((2..=most).contains(&snapshots.len()), "{} snapshots of {most}", snapshots.len());
         let (first, last) = (&snapshots[0], &snapshots[snapshots.len() - 1]);
         assert!(last.loop_turns > first.loop_turns);
         assert_eq!((last.buffered, last.buffer_limit, last.shard), (3, 5, 7));

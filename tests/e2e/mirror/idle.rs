@@ -43,7 +43,9 @@ fn until_only_summaries(up: &Control) {
 /// Waits until the mirror has made its first summary and the requests that follow from it. With an
 /// `idle_interval` of a minute, it then asks for nothing by itself for that long.
 fn until_asleep(up: &Control) {
-    eventually(limit(), "a summary", || when(up.requests(STREAM_LIST) > 0));
+    // A stream with new topics counts as busy at first, so the summary may follow a minute later.
+    let patience = limit() + Duration::from_secs(60);
+    eventually(patience, "a summary", || when(up.requests(STREAM_LIST) > 0));
     eventually(limit(), "silence", || {
         let reads = || [POLL, TOPIC_LOOKUP].map(|code| up.requests(code));
         let before = reads();
@@ -86,11 +88,16 @@ fn one_summary_watches_the_idle_topics_of_all_streams_and_shards() {
     let mut daemon = rig.start();
     ready(&mut daemon);
     until_only_summaries(&brokers.up);
-    let polls = brokers.up.requests(POLL);
-    brokers.pair.up.append(&topics[4], 2, &[rig.workload.message(2, 0, THEN)]);
-    eventually(limit(), "the copy", || when(brokers.pair.down.end(&topics[4], 2) == 1));
-    let polls = brokers.up.requests(POLL) - polls;
-    assert!(polls < 19, "{polls} polls, so the 19 partitions were polled in turn");
+    let polls_for_message = |number| {
+        let polls = brokers.up.requests(POLL);
+        brokers.pair.up.append(&topics[4], 2, &[rig.workload.message(2, number, THEN)]);
+        eventually(limit(), "the copy", || when(brokers.pair.down.end(&topics[4], 2) > number));
+        until_only_summaries(&brokers.up);
+        brokers.up.requests(POLL) - polls
+    };
+    // Every partition also polls when it has been idle for 5 s, which may fall into one attempt.
+    let polls = [0, 1, 2].map(polls_for_message);
+    assert!(polls.iter().any(|it| *it < 19), "{polls:?}, so the 19 partitions were polled in turn");
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(crate) struct ExpectedEnd {
     pub may_be_starting: bool,
     /// Whether a send without a reply may still be appended.
     pub has_lost_send: bool,
+    /// Whether the feed knows of no send that could have made the log longer.
+    pub has_stopped_cleanly: bool,
     /// Whether a short log may only mean that the node awaits a new leader.
     pub is_electing: bool,
     pub reset_grace: Duration,
@@ -82,7 +84,12 @@ impl DestinationEndCheck {
         let is_empty = end == 0;
         let contradicts_lookup = if is_empty { self.message_count > 0 } else { self.is_unwritten };
         let may_grow = expected.is_electing || (is_empty && expected.may_be_starting);
-        if contradicts_lookup || (end < expected.acked && may_grow) {
+        // A former leader may show a tail that the cluster has lost, until the election removes it.
+        let may_shrink = expected.is_electing && expected.has_stopped_cleanly;
+        if contradicts_lookup
+            || (end < expected.acked && may_grow)
+            || (end > expected.acked && may_shrink)
+        {
             return Some(expected.reset_grace);
         }
         (end < expected.acked || (is_empty && expected.has_lost_send)).then_some(expected.settle)
@@ -113,6 +120,7 @@ mod tests {
                 acked,
                 may_be_starting: true,
                 has_lost_send: false,
+                has_stopped_cleanly: false,
                 reset_grace: Duration::from_secs(60),
                 settle: Duration::from_secs(2),
             };

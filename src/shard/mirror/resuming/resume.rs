@@ -753,6 +753,7 @@ impl Resume {
             acked,
             may_be_starting: !is_loss_known && self.may_have_crashed(copy.destination, ctx),
             has_lost_send: copy.destination.has_lost_send(),
+            has_stopped_cleanly: copy.checkpoint.has_stopped_cleanly(),
             is_electing: copy.destination.leader().is_electing(ctx),
             reset_grace: copy.config.plan.reset_grace,
             settle: copy.destination.settle_time(ctx),
