@@ -325,7 +325,7 @@ fn a_save_is_on_disk_when_its_event_comes() {
 #[test]
 fn snapshots_come_twice_a_second_and_show_a_turning_pinned_loop() {
     both(|driver| {
-        let started = std::time::Instant::now();
+        let started = Instant::now();
         let mut rig = Rig::start(driver, |now, _, _| Some(now.mono + Duration::from_millis(1200)));
         rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
         drained(rig.letter());

@@ -437,7 +437,10 @@ fn status_names_the_clusters_and_systemd_and_a_stop_is_no_recovery() {
 /// they look like an address that leads to another cluster.
 #[test]
 fn an_older_topic_is_not_followed_and_the_copy_continues_when_its_own_is_back() {
-    let pair = Pair::start();
+    // The built-in broker renames topics only as Iggy 0.9.
+    let versions = Versions { up: ServerVersion::V0_9, ..Versions::chosen() };
+    let Some(brokers) = Loopbacks::of("an older topic", versions, 1) else { return };
+    let pair = brokers.pair.clone();
     let rig = Rig::without_topic(&pair, 1).with(|it| it.source("on_history_changed", "follow"));
     let named = |name| TopicName::new(&rig.topic.stream, name);
     let exchange = |kept_as, replacement| {
