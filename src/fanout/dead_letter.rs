@@ -273,6 +273,7 @@ impl<'a> DeadLetterMessage<'a> {
     }
 
     /// Its destination and partition under `plan`, or the reason why it has none.
+    #[cfg(any(test, feature = "fuzz"))]
     pub fn route(&self, plan: &DeliveryPlan) -> Result<(TopicName, PartitionRequest), &'a str> {
         self.route_by(plan, &RereadValues::default())
     }
@@ -283,13 +284,7 @@ impl<'a> DeadLetterMessage<'a> {
         plan: &DeliveryPlan,
         reread: &RereadValues,
     ) -> Result<(TopicName, PartitionRequest), &'a str> {
-        let reason = self.reason().ok_or("not_a_dead_letter")?;
-        // A letter with any other reason may lack its payload, or a transform.
-        let is_whole =
-            Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason);
-        if !is_whole && !self.lacks_destination() {
-            return Err(reason);
-        }
+        let reason = self.reason_if_sendable()?;
         let to = match plan.route() {
             Some(route) => match &reread.topic_value {
                 Some(value) => route.destination_of(value),
@@ -312,6 +307,27 @@ impl<'a> DeadLetterMessage<'a> {
             None if is_outside => Err(reason),
             None => Ok((to, PartitionRequest::Balanced)),
         }
+    }
+
+    /// Its partition in a topic that the operator has chosen, to which admission does not apply.
+    fn route_to(
+        &self,
+        to: &TopicName,
+        plan: &DeliveryPlan,
+        reread: &RereadValues,
+    ) -> Result<(TopicName, PartitionRequest), &'a str> {
+        self.reason_if_sendable()?;
+        let request = reread.key_hash.map(PartitionRequest::Hash).or_else(|| self.partition(plan));
+        Ok((to.clone(), request.unwrap_or(PartitionRequest::Balanced)))
+    }
+
+    /// The letter's reason. It is the error if the letter cannot be sent to any topic.
+    fn reason_if_sendable(&self) -> Result<&'a str, &'a str> {
+        let reason = self.reason().ok_or("not_a_dead_letter")?;
+        // A letter with any other reason may lack its payload, or a transform.
+        let is_whole =
+            Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason);
+        if is_whole || self.lacks_destination() { Ok(reason) } else { Err(reason) }
     }
 
     /// Whether the letter has its payload, and either had no destination or was refused by a

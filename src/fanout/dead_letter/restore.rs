@@ -33,6 +33,8 @@ pub(crate) struct LetterRestorer {
     /// The route with the transforms after `split`.
     route_of_element: BoundRoute,
     buffers: TransformBuffers,
+    /// The topic for all letters, in place of the one that routing would choose.
+    fixed_destination: Option<TopicName>,
 }
 
 impl LetterRestorer {
@@ -46,7 +48,13 @@ impl LetterRestorer {
             route_of_message: tableless_route(plan.clone()),
             route_of_element: tableless_route(Arc::new(of_element)),
             buffers: TransformBuffers::default(),
+            fixed_destination: None,
         }
+    }
+
+    /// Sends every letter to `to`, whatever routing and admission say. `None` lets them decide.
+    pub fn with_destination(self, to: Option<TopicName>) -> LetterRestorer {
+        LetterRestorer { fixed_destination: to, ..self }
     }
 
     /// The messages of a letter with this id and origin time, or the reason why it must stay. They
@@ -57,6 +65,10 @@ impl LetterRestorer {
         id: u128,
         origin_us: u64,
     ) -> Result<Vec<RestoredMessage<'a>>, &'a str> {
+        let place = |values: &RereadValues| match &self.fixed_destination {
+            Some(to) => letter.route_to(to, &self.plan, values),
+            None => letter.route_by(&self.plan, values),
+        };
         let route = match letter.untransformed_part() {
             Some(UntransformedPart::Message) => &self.route_of_message,
             Some(UntransformedPart::Element) => &self.route_of_element,
@@ -66,7 +78,7 @@ impl LetterRestorer {
                     false => Some(Cow::Borrowed(letter.payload)),
                 };
                 let payload = payload.ok_or(UNREADABLE_PAYLOAD_REASON)?;
-                let (to, partition) = letter.route(&self.plan)?;
+                let (to, partition) = place(&RereadValues::default())?;
                 return Ok(vec![RestoredMessage { id, payload, to, partition }]);
             }
         };
@@ -82,7 +94,7 @@ impl LetterRestorer {
             if message.decisions.unreadable_and_refused.is_some() {
                 return Err(UNREADABLE_PAYLOAD_REASON);
             }
-            let (to, partition) = letter.route_by(&self.plan, &values)?;
+            let (to, partition) = place(&values)?;
             let mut current = &mut message;
             let payload = Cow::Owned(SourceMessage::payload(&current).unwrap_or_default().to_vec());
             let (id, _) = SourceMessage::identity(&mut current);

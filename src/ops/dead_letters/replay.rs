@@ -104,7 +104,7 @@ pub(super) async fn run(
         is_dry,
         progress: Progress::read(target)?,
         topics: BTreeMap::new(),
-        restorer: LetterRestorer::new(plan),
+        restorer: LetterRestorer::new(plan).with_destination(None),
         collected: CollectedMessages::default(),
         replayed_letters: 0,
         sent: BTreeMap::new(),
