@@ -55,12 +55,38 @@ impl TopicName {
     pub fn new(stream: &str, topic: &str) -> TopicName {
         TopicName { stream: stream.into(), topic: topic.into() }
     }
+
+    /// Whether the names of the stream and of the topic are all digits, so that Iggy's clients take
+    /// them for numeric ids.
+    pub(crate) fn are_numeric(&self) -> [bool; 2] {
+        let is_numeric =
+            |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_digit());
+        [is_numeric(&self.stream), is_numeric(&self.topic)]
+    }
+
+    pub(crate) fn has_numeric_part(&self) -> bool {
+        self.are_numeric().contains(&true)
+    }
 }
 
+/// `{}` gives `stream/topic` as commands take it. `{:#}` is for people, and quotes a name that
+/// begins or ends with white space.
 impl fmt::Display for TopicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.stream, self.topic)
+        match f.alternate() {
+            true => f.write_str(&shown_topic(&self.stream, &self.topic)),
+            false => write!(f, "{}/{}", self.stream, self.topic),
+        }
     }
+}
+
+/// `stream/topic`, in which a name that begins or ends with white space is quoted.
+pub(crate) fn shown_topic(stream: &str, topic: &str) -> String {
+    let shown = |name: &str| match name.trim().len() < name.len() {
+        true => format!("\"{name}\""),
+        false => name.to_owned(),
+    };
+    format!("{}/{}", shown(stream), shown(topic))
 }
 
 /// The way in which a mirror copies. Its JSON is a stored format.

@@ -176,7 +176,7 @@ fn source_text(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>, most
     }
     for (kind, list) in left_out(mirror) {
         for (name, why) in list.iter().take(most) {
-            text += &(escape_unprintable(&format!("{kind}: {name}: {why}")) + "\n");
+            text += &(escape_unprintable(&format!("{kind}: {name:#}: {why}")) + "\n");
         }
         text += &more(list.len(), kind);
     }
@@ -205,8 +205,8 @@ fn row(topic: &TopicDryRun) -> Vec<String> {
     }));
     let cells = [
         action_name(topic.action).to_owned(),
-        topic.name.upstream.to_string(),
-        topic.name.downstream.to_string(),
+        format!("{:#}", topic.name.upstream),
+        format!("{:#}", topic.name.downstream),
         topic.messages.to_string(),
         HumanBytes(topic.bytes).to_string(),
         details.join(", "),

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::confirm::Terminal;
 use super::remote::{DaemonFlags, SourceHandle};
 use super::report;
-use crate::batch::TopicName;
+use crate::batch::{TopicName, shown_topic};
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::state::forget::{EntrySelection, RemovedEntry};
 use crate::ops::state::recopy::{RecopyMode, RecopyRequest};
@@ -287,11 +287,11 @@ fn feed_row(feed: &FeedReport) -> Vec<String> {
 }
 
 fn topic_text(feed: &FeedReport) -> String {
-    let upstream = format!("{}/{}", feed.upstream.stream, feed.upstream.topic);
+    let upstream = shown_topic(&feed.upstream.stream, &feed.upstream.topic);
     if feed.upstream == feed.downstream {
         return upstream;
     }
-    format!("{upstream} → {}/{}", feed.downstream.stream, feed.downstream.topic)
+    format!("{upstream} → {}", shown_topic(&feed.downstream.stream, &feed.downstream.topic))
 }
 
 /// The details of a feed that do not fit its table row.
@@ -497,7 +497,7 @@ impl TopicOrPartition {
     fn text(&self) -> String {
         let TopicReport { stream, topic } = &self.upstream;
         let partition = self.partition.map(|it| format!(" partition {it}")).unwrap_or_default();
-        format!("{stream}/{topic}{partition}")
+        format!("{}{partition}", shown_topic(stream, topic))
     }
 }
 

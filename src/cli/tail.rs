@@ -209,7 +209,7 @@ impl MessagePrinter<'_> {
     fn write_readable(&mut self, tailed: &TailedMessage<'_>) -> io::Result<()> {
         let TailedMessage { topic, partition, appended_at, message } = tailed;
         let cluster = self.cluster;
-        let topic = escape_unprintable(&topic.to_string());
+        let topic = escape_unprintable(&format!("{topic:#}"));
         let offset = message.offset;
         let time = report::utc(appended_at.0);
         writeln!(self.out, "{cluster} {topic} partition {partition} offset {offset} at {time}")?;

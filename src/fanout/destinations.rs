@@ -1,14 +1,15 @@
 //! The destination table, which has an entry for every stream and topic that a message was routed
 //! to. Lookups use the bytes of the names without copying them.
 //!
-//! At most `max_destinations` entries are live, which means admitted. No entry is ever removed, so
-//! an id stays valid for the life of the table. The default destination counts toward the limit
-//! from its first message on, and is admitted even if the limit is reached by then.
+//! An entry is *live*, which means admitted, if it has one of the [`places`] under
+//! `max_destinations`. No entry is removed once a message is written for it or a route is bound to
+//! it, so its id stays valid. The default destination counts toward the limit from its first
+//! message on, and is admitted even if the limit is reached by then.
 //!
 //! A refused destination whose messages are held also gets an entry, so that its messages keep
-//! their order. There are at most `max_destinations` of those, and further refused destinations
-//! share one entry.
+//! their order. Their number is bounded too, and further refused destinations share an entry.
 
+mod places;
 mod recent;
 
 use std::collections::VecDeque;
@@ -17,6 +18,8 @@ use std::sync::Arc;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 
+pub(super) use self::places::Claims;
+use self::places::{OpenClaims, Tally};
 use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
@@ -100,8 +103,14 @@ pub struct Destination {
     /// Whether `exactly_once` blocks sends, because it has yet to read the topic back and save its
     /// offsets.
     pub(crate) is_held_by_exactly_once: bool,
+    /// Whether the entry was made for a topic of an earlier run.
+    pub(crate) is_restored: bool,
+    /// Whether the entry has ever given its place up.
+    was_vacated: bool,
     /// Whether `last_error` means that the Iggy user lacks a permission.
     is_permission_denied: bool,
+    /// False for a placeholder or a shared entry, which cannot be found by name.
+    has_names: bool,
     stream_name_bytes: Box<[u8]>,
     topic_name_bytes: Box<[u8]>,
 }
@@ -161,15 +170,8 @@ pub struct Destinations {
     recent_lookup_cache: Recent,
     breaker_plan: BreakerPlan,
     max_destinations: u32,
-    live: u32,
-    refused_count: u32,
-    /// The entry that refused destinations share when they cannot get one of their own.
-    shared_refused_entry: Option<DestId>,
-    nowhere: Option<DestId>,
-    unreadable_placeholder: Option<DestId>,
-    /// The default destination, while it has had no message and so does not count toward
-    /// `max_destinations`.
-    unused_default_destination: Option<DestId>,
+    tally: Tally,
+    open_claims: Option<OpenClaims>,
 }
 
 impl Destinations {
@@ -182,12 +184,8 @@ impl Destinations {
             recent_lookup_cache: Recent::default(),
             breaker_plan: breaker,
             max_destinations,
-            live: 0,
-            refused_count: 0,
-            shared_refused_entry: None,
-            nowhere: None,
-            unreadable_placeholder: None,
-            unused_default_destination: None,
+            tally: Tally::default(),
+            open_claims: None,
         }
     }
 
@@ -209,29 +207,20 @@ impl Destinations {
         found.map(|index| DestId(*index))
     }
 
-    /// Finds or creates the entry for names that passed the admission lists. Returns `None` if the
-    /// table is full, or if the names already have a refused entry.
+    /// Finds or creates the entry for names that passed the admission lists. Returns `None` if no
+    /// place is free, or if the names already have a refused entry.
     pub fn admit(&mut self, stream: &str, topic: &str) -> Option<DestId> {
         if let Some(id) = self.find(stream.as_bytes(), topic.as_bytes()) {
+            if self.at(id).lacks_place() {
+                self.count_toward_limit(id);
+            }
             return self.at(id).is_live().then_some(id);
         }
-        if self.live - u32::from(self.unused_default_destination.is_some()) >= self.max_destinations
-        {
+        if self.is_full() || self.tally.is_overflowing {
             return None;
         }
-        self.live += 1;
+        self.tally.live += 1;
         Some(self.insert_named_entry(Standing::Live, stream.as_bytes(), topic.as_bytes()))
-    }
-
-    /// Exempts the default destination from `max_destinations` until its first message, when
-    /// [`Destinations::count_toward_limit`] is called for it.
-    pub(super) fn exempt_from_limit(&mut self, id: DestId) {
-        self.unused_default_destination = Some(id);
-    }
-
-    /// Records that a message goes to this entry, which then counts toward `max_destinations`.
-    pub(super) fn count_toward_limit(&mut self, id: DestId) {
-        self.unused_default_destination.take_if(|unused_default| *unused_default == id);
     }
 
     /// Finds or creates the entry under which the messages of a refused destination are held.
@@ -240,40 +229,33 @@ impl Destinations {
             return id;
         }
         let is_long = stream.len() > LONGEST_NAME || topic.len() > LONGEST_NAME;
-        if is_long || self.refused_count >= self.max_destinations {
-            if let Some(id) = self.shared_refused_entry {
-                return id;
-            }
-            let id = self.push_unindexed_entry(TopicName::new("…", "…"), Standing::Refused(reason));
-            self.shared_refused_entry = Some(id);
-            return id;
+        if reason == Reason::Cap && !is_long {
+            return self.add_waiting_entry(stream, topic);
         }
-        self.refused_count += 1;
+        if is_long || self.tally.refused >= self.max_destinations {
+            let known = self.tally.shared_refused_entry;
+            let id = known.unwrap_or_else(|| self.push_shared_entry(reason));
+            return *self.tally.shared_refused_entry.insert(id);
+        }
+        self.tally.refused += 1;
         self.insert_named_entry(Standing::Refused(reason), stream, topic)
     }
 
     /// The placeholder entry for messages that have no destination.
     pub fn nowhere(&mut self) -> DestId {
-        if let Some(id) = self.nowhere {
-            return id;
-        }
-        let id = self.push_unindexed_entry(TopicName::new("", ""), Standing::Nowhere);
-        self.nowhere = Some(id);
-        id
+        let id = self.tally.nowhere.unwrap_or_else(|| self.push_placeholder());
+        *self.tally.nowhere.insert(id)
     }
 
     /// The placeholder entry for messages that a transform refuses, and that therefore have no
     /// destination.
     pub(super) fn unreadable_placeholder(&mut self) -> DestId {
-        let known = self.unreadable_placeholder;
-        let id = known.unwrap_or_else(|| {
-            self.push_unindexed_entry(TopicName::new("", ""), Standing::Nowhere)
-        });
-        *self.unreadable_placeholder.insert(id)
+        let id = self.tally.unreadable_placeholder.unwrap_or_else(|| self.push_placeholder());
+        *self.tally.unreadable_placeholder.insert(id)
     }
 
     pub(super) fn is_unreadable_placeholder(&self, id: DestId) -> bool {
-        self.unreadable_placeholder == Some(id)
+        self.tally.unreadable_placeholder == Some(id)
     }
 
     /// The entry with this id.
@@ -293,7 +275,7 @@ impl Destinations {
 
     /// The number of admitted destinations.
     pub fn live(&self) -> u32 {
-        self.live
+        self.tally.live
     }
 
     /// Adds an entry and indexes it by its names, so that [`Destinations::find`] finds it.
@@ -303,18 +285,33 @@ impl Destinations {
         let entry = self.at_mut(id);
         entry.stream_name_bytes = stream.into();
         entry.topic_name_bytes = topic.into();
-        let hash = hash_stream_and_topic(&self.hasher, stream, topic);
-        let entries = &self.entries;
-        let hasher = &self.hasher;
-        self.entry_index_by_name.insert_unique(hash, id.0, |index| {
-            let entry = &entries[*index as usize];
-            hash_stream_and_topic(hasher, &entry.stream_name_bytes, &entry.topic_name_bytes)
-        });
+        entry.has_names = true;
+        self.index_by_names(id);
         id
     }
 
+    fn index_by_names(&mut self, id: DestId) {
+        let hash_of = |index: &u32| {
+            let entry = &self.entries[*index as usize];
+            hash_stream_and_topic(&self.hasher, &entry.stream_name_bytes, &entry.topic_name_bytes)
+        };
+        self.entry_index_by_name.insert_unique(hash_of(&id.0), id.0, hash_of);
+    }
+
+    fn push_shared_entry(&mut self, reason: Reason) -> DestId {
+        self.push_unindexed_entry(TopicName::new("…", "…"), Standing::Refused(reason))
+    }
+
+    fn push_placeholder(&mut self) -> DestId {
+        self.push_unindexed_entry(TopicName::new("", ""), Standing::Nowhere)
+    }
+
+    fn next_id(&self) -> DestId {
+        DestId(u32::try_from(self.entries.len()).unwrap_or(u32::MAX))
+    }
+
     fn push_unindexed_entry(&mut self, topic: TopicName, standing: Standing) -> DestId {
-        let id = DestId(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
+        let id = self.next_id();
         let frame_overhead = send_frame_len(&topic.stream, &topic.topic, SendTo::Partition(0), 0);
         self.entries.push(Destination {
             topic,
@@ -331,7 +328,10 @@ impl Destinations {
             turn: 0,
             most_record: MAX_REQUEST - frame_overhead,
             is_held_by_exactly_once: false,
+            is_restored: false,
+            was_vacated: false,
             is_permission_denied: false,
+            has_names: false,
             stream_name_bytes: Box::default(),
             topic_name_bytes: Box::default(),
         });
@@ -392,15 +392,51 @@ mod tests {
     }
 
     #[test]
-    fn the_cap_is_hard_and_nothing_leaves() {
+    fn the_cap_is_hard() {
         let mut table = table(2);
         assert!(table.admit("s", "a").is_some() && table.admit("s", "b").is_some());
         assert_eq!(table.admit("s", "c"), None);
         let kept = table.refuse(b"s", b"c", Reason::Cap);
-        assert_eq!(table.admit("s", "c"), None, "refused once, refused for good");
+        assert_eq!(table.admit("s", "c"), None);
         assert_eq!(table.find(b"s", b"c"), Some(kept));
         assert!(table.admit("s", "a").is_some());
         assert_eq!(table.live(), 2);
+    }
+
+    #[test]
+    fn withdrawn_claims_leave_nothing_until_they_are_granted() {
+        let mut table = table(2);
+        let deleted = table.admit("s", "deleted").unwrap();
+        assert!(table.vacate(deleted));
+        table.begin_claims();
+        assert_eq!(table.admit("s", "deleted"), Some(deleted));
+        let new = table.admit("s", "new").unwrap();
+        assert_eq!(table.find(b"s", b"new"), Some(new));
+        let refused = table.refuse(b"s", b"over", Reason::Cap);
+        let claims = table.withdraw_claims();
+        assert_eq!((table.live(), table.all().count()), (0, 1));
+        assert_eq!((table.find(b"s", b"new"), table.at(deleted).is_live()), (None, false));
+        table.grant(claims);
+        assert_eq!((table.live(), table.at(deleted).is_live()), (2, true));
+        assert_eq!(
+            (table.find(b"s", b"new"), table.find(b"s", b"over")),
+            (Some(new), Some(refused))
+        );
+    }
+
+    #[test]
+    fn no_new_name_overtakes_the_messages_of_names_that_share_an_entry() {
+        let mut table = table(1);
+        let first = table.admit("s", "first").unwrap();
+        for n in 0u32..5_000 {
+            table.refuse(b"s", n.to_string().as_bytes(), Reason::Cap);
+        }
+        assert_eq!(table.all().count(), 1 + 4_096 + 1);
+        assert!(table.vacate(first));
+        assert_eq!(table.admit("s", "4999"), None);
+        assert_eq!(Some(table.refuse(b"s", b"4999", Reason::Cap)), table.overflow());
+        table.end_overflow();
+        assert!(table.admit("s", "4999").is_some());
     }
 
     #[test]

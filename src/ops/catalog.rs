@@ -206,7 +206,7 @@ impl TopicListing {
         let row = |(name, info): &(TopicName, TopicInfo)| {
             let age = |micros| humantime::format_duration(Duration::from_micros(micros));
             vec![
-                escape_unprintable(&name.to_string()),
+                escape_unprintable(&format!("{name:#}")),
                 info.partitions_count.to_string(),
                 info.messages_count.to_string(),
                 HumanBytes(info.size).to_string(),

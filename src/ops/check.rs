@@ -16,7 +16,7 @@ use super::finding::{Class, Finding};
 use super::route_mapping;
 use super::state::saved::{Location, SavedState};
 use super::statedir::{self, StateDirError};
-use crate::batch::FeedId;
+use crate::batch::{FeedId, TopicName};
 use crate::config::http::HttpPlan;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{
@@ -29,7 +29,7 @@ use crate::fanout::explain::explain_sample;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 use crate::status::advice::{AdviceNames, Advisor};
-use crate::status::reason;
+use crate::status::{numeric_names, reason};
 use crate::workers::http::{bind, by_address, tls};
 use crate::workers::plugin::inspect;
 
@@ -127,6 +127,8 @@ fn offline(
             }
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
             findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
+            let used = plan.routed.iter().map(|it| (it, used_destinations(it, files)));
+            findings.extend(used.filter_map(|(source, used)| numeric_warning(source, &used)));
             findings.extend(import_findings(plan, files));
             findings.extend(plan.mirrors.iter().filter_map(|mirror| {
                 let why = refuse_routed_entries(&files.of(&mirror.key)).err()?;
@@ -149,8 +151,28 @@ fn plan_findings(plan: &Config) -> Vec<Finding> {
     findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
     findings.extend(shared_topics::warnings(&plan.routed));
+    findings
+        .extend(plan.routed.iter().filter_map(|it| numeric_warning(it, &it.delivery.literals())));
     findings.extend(check_assertions(plan));
     findings
+}
+
+/// The destinations that a source has used without naming them, such as those of a `topic_column`,
+/// and that it can use again.
+fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> {
+    let entry = routed_start(source, files).ok().and_then(|saved| saved.entry);
+    let named = source.delivery.literals();
+    let used = entry.into_iter().flat_map(|entry| entry.delivery.destinations.into_keys());
+    used.filter(|topic| source.delivery.can_choose(topic) && !named.contains(topic)).collect()
+}
+
+/// Warns if one of the `destinations` has a name that is all digits.
+fn numeric_warning(source: &RoutedPlan, destinations: &[TopicName]) -> Option<Finding> {
+    let numeric = Vec::from_iter(destinations.iter().filter(|it| it.has_numeric_part()));
+    let problem = numeric_names::problem(&source.delivery, &numeric)?;
+    let subject = format!("sources.{}: {}", source.delivery.key, problem.reason.code);
+    let expected = numeric_names::EXPECTED;
+    Some(Finding::new(Class::Warning, subject, problem.detail, expected, problem.advice?))
 }
 
 fn plan_notes(plan: &Config) -> Vec<Finding> {

@@ -84,7 +84,7 @@ impl TailRequest<'_> {
         if let Some(partition) = self.partition.filter(|partition| *partition >= count) {
             cluster.require_majority().map_err(failed)?;
             let has = format!("it has {count}, which are numbered from 0");
-            return Err((Exit::Usage, format!("{topic} has no partition {partition}; {has}")));
+            return Err((Exit::Usage, format!("{topic:#} has no partition {partition}; {has}")));
         }
         let (cursors, printed, has_restarted) = Default::default();
         let mut reader =
@@ -207,7 +207,7 @@ impl<'a> TopicReader<'a> {
         match end {
             TailEnd::OutputClosed => Ok(Exit::Ok),
             TailEnd::TopicDeleted => {
-                Err((Exit::Findings, format!("{topic} was deleted on {cluster}")))
+                Err((Exit::Findings, format!("{topic:#} was deleted on {cluster}")))
             }
         }
     }
@@ -227,7 +227,10 @@ impl<'a> TopicReader<'a> {
                 _ => "no messages in this range",
             };
             let partition = self.request.partition.map(|id| format!(" partition {id}"));
-            complain(&format!("{topic}{} on {cluster} has {which}", partition.unwrap_or_default()));
+            complain(&format!(
+                "{topic:#}{} on {cluster} has {which}",
+                partition.unwrap_or_default()
+            ));
         }
         let Some(last) = self.request.to_offset else { return Exit::Ok };
         for cursor in self.cursors.iter().filter(|cursor| cursor.end <= last) {

@@ -147,7 +147,7 @@ impl DeliveryState {
 }
 
 /// Forgets the oldest topics until a state file can hold the others and `room` further ones.
-pub(crate) fn keep_newest_destinations(known: &mut BTreeMap<TopicName, u64>, room: usize) {
+fn keep_newest_destinations(known: &mut BTreeMap<TopicName, u64>, room: usize) {
     while known.len() + room > MAX_DESTINATIONS
         && let Some((oldest, _)) = known.iter().min_by_key(|(_, created_at)| **created_at)
     {

@@ -14,6 +14,7 @@ pub(crate) mod lag;
 pub(crate) mod losses;
 pub(crate) mod member_report;
 pub(crate) mod nodes;
+pub(crate) mod numeric_names;
 pub(crate) mod offsets;
 pub(crate) mod outcomes;
 pub(crate) mod problem;

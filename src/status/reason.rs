@@ -540,13 +540,17 @@ reasons! {
         if Polled "correct the row where it is stored, and <restart>",
         "if a field transform refuses it, send such messages with all their fields: set \
          on_unreadable to \"pass\" in that transform, and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>";
     /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);
     /// `/connectors/{key}/destinations` has the topic's error.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
         "correct the error that <to> reports; the daemon retries after cool_down";
+    /// A stream or topic in use has a [name of digits](admission.md#names-of-digits), which
+    /// Iggy's clients take for a numeric id.
+    NUMERIC_NAME = Running "numeric_name",
+        "a consumer that asks for such a name can get another stream or topic" =>
+        "give the names a prefix in the routing, which renames the destinations, and <reload>";
     /// A destination acks before it writes to disk, and `require_durable` refuses that.
     NOT_DURABLE = Degraded "not_durable",
         "<to> acks a topic's messages before they are on disk, which require_durable forbids" =>
@@ -651,8 +655,7 @@ reasons! {
     PACKET_TOO_LARGE = Error "packet_too_large",
         "a message is larger than max_packet_bytes; the broker keeps it if its QoS is 1 or 2" =>
         "raise max_packet_bytes in [sources.<source>] to the size of that message, and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>";
 
     [captures]
     /// The capture checks or creates its publication and slot. If this persists, read `detail`.

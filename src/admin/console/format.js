@@ -53,6 +53,8 @@ export function ranges(numbers, most) {
   return runs.join(", ") + (at < numbers.length ? ` and ${count(numbers.length - at)} more` : "");
 }
 
+/** A name that begins or ends with white space is quoted. */
 export function topic(name) {
-  return `${name.stream}/${name.topic}`;
+  const shown = (part) => (/^\s|\s$/.test(part) ? `"${part}"` : part);
+  return `${shown(name.stream)}/${shown(name.topic)}`;
 }

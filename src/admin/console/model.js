@@ -107,7 +107,7 @@ export function worstPartitions(feeds) {
 /** Open breakers first, then destinations that are not ready. A mirror's have neither field. */
 export function worstDestinations(rows) {
   return descending(rows, ({ breaker = "closed", state = "ready", last_error }) =>
-    [breaker !== "closed", state !== "ready", last_error !== ""]);
+    [breaker !== "closed", !["ready", "idle", "deleted"].includes(state), last_error !== ""]);
 }
 
 export function membersOf(group) {

@@ -16,6 +16,7 @@ const MAX_RANGES = 12;
 const BRIEF_BACKLOG_SECONDS = 2;
 /** For a text from a server, or one that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
+const RESTING_STATES = { preparing: "Preparing", idle: "Idle", deleted: "Deleted" };
 const OUTCOMES = { lost: "bad", unmatched: "idle" };
 const STAGES = { done: "good", blocked: "warn" };
 const NODE_STATES = { current: "good", silent: "bad" };
@@ -212,12 +213,12 @@ export function snapshots(tables, filter) {
 function destinationState(row, source) {
   const blocker = blockingTopic(source);
   const isBlocker = blocker?.stream === row.stream && blocker.topic === row.topic;
-  const isHeld = row.state !== "ready" && row.state !== "preparing";
+  const isHeld = row.state !== "ready" && !RESTING_STATES[row.state];
   const reason = isHeld && [" ", html("code", {}, row.state)];
   if (isBlocker || (isHeld && row.waiting_groups > 0)) return [badge("bad", "Blocks the source"), reason];
   if (row.failures > 0 || row.breaker !== "closed") return [badge("warn", "Failing"), reason];
   if (isHeld) return [badge("warn", "Refused"), reason];
-  if (row.state === "preparing") return badge("idle", "Preparing");
+  if (RESTING_STATES[row.state]) return badge("idle", RESTING_STATES[row.state]);
   return row.waiting_groups > 0 && source.status !== "Running" ? badge("idle", "Waiting") : badge("good", "Ready");
 }
 

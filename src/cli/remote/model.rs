@@ -483,7 +483,7 @@ impl fmt::Display for Condition {
 
 impl fmt::Display for Topic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.stream, self.topic)
+        f.write_str(&crate::batch::shown_topic(&self.stream, &self.topic))
     }
 }
 

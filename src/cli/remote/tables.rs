@@ -143,6 +143,20 @@ pub(super) fn partitions(report: &Report, source: &Source) -> TextTable {
     TextTable { head, rows: rows.collect() }
 }
 
+/// Of many destinations, a few that hold messages come first, and then the busiest, so that a
+/// table which is cut short shows both.
+fn by_relevance(destinations: &[Destination]) -> Vec<&Destination> {
+    const FEW: usize = 10;
+    let mut all = Vec::from_iter(destinations);
+    if all.len() > 2 * FEW {
+        all.sort_by_key(|it| (it.last_error.is_empty(), it.waiting_bytes == 0));
+        let troubled = |it: &&&Destination| it.waiting_bytes > 0 || !it.last_error.is_empty();
+        let first = all.iter().take(FEW).filter(troubled).count();
+        all[first..].sort_by_key(|it| Reverse(it.messages));
+    }
+    all
+}
+
 pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
     let row = |it: &Destination| {
         vec![
@@ -155,7 +169,7 @@ pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
         ]
     };
     let head = &["DESTINATION", "STATE", "BREAKER", "MESSAGES", "WAITING", "LAST ERROR"];
-    TextTable { head, rows: destinations.iter().map(row).collect() }
+    TextTable { head, rows: by_relevance(destinations).into_iter().map(row).collect() }
 }
 
 pub(super) fn shards(report: &Report) -> TextTable {

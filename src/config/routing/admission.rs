@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::read_destination;
+use crate::batch::TopicName;
 use crate::config::capture_plan::SourceMode;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, short, words};
@@ -13,21 +14,64 @@ use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
     OnMissingDestination, TopicDefaults,
 };
+use crate::config::selection::NamePattern;
 use crate::config::sources::{checked_pattern, policy};
+use crate::config::transforms::route_table;
 use crate::config::value;
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
 const DEFAULT_MAX_DESTINATIONS: u32 = 256;
-/// The default with one topic for each table, where no value in a row can add a topic.
-const DEFAULT_MAX_TABLE_TOPICS: u32 = 4096;
+/// The default with a template, which asks for one topic for each table or value.
+const DEFAULT_MAX_TEMPLATE_TOPICS: u32 = 4096;
 const MAX_CONCURRENT: u32 = 1024;
 /// Iggy's limit for the request that creates a topic. More partitions can be added later.
 const MAX_PARTITIONS: u32 = 1000;
 const ENTRY_EXAMPLE: &str = "write { stream = \"orders\", topic = \"*\" }";
 
-/// Reads the admission table. Without one, the mode is `open`.
-pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
+impl DeliveryPlan {
+    /// Whether a message can choose this destination, which the configuration does not name in
+    /// full, and the lists admit it.
+    pub(crate) fn can_choose(&self, to: &TopicName) -> bool {
+        self.can_name(to) && self.routing.admission.admits(&to.stream, &to.topic)
+    }
+
+    fn can_name(&self, to: &TopicName) -> bool {
+        let routing = &self.routing;
+        if routing.bound.is_some() || self.route().is_some() {
+            return self.can_name_after_value(to);
+        }
+        if let Some(template) = &self.template {
+            let pattern = template.destination("*", "*");
+            return NamePattern::text_matches(&pattern.stream, &to.stream)
+                && NamePattern::text_matches(&pattern.topic, &to.topic);
+        }
+        if !self.has_tables {
+            // Of the other sources, only a plug-in names its destinations itself.
+            return self.copies.is_empty() && self.by_prefix.is_empty();
+        }
+        routing.default.as_ref().is_some_and(|default| {
+            (routing.stream_column.is_some() || to.stream == default.stream)
+                && (routing.topic_column.is_some() || to.topic == default.topic)
+        })
+    }
+
+    /// Whether `max_destinations` may be a default that falls if `on_admission_failure` is changed.
+    pub(crate) fn has_limit_of_template(&self) -> bool {
+        let admission = &self.routing.admission;
+        admission.max_destinations == DEFAULT_MAX_TEMPLATE_TOPICS
+            && (admission.on_failure == OnAdmissionFailure::Error || !admission.written_by_operator)
+    }
+}
+
+/// Whether a template of the `source` names its topics.
+fn has_template(source: &Section<'_>, routing: &Section<'_>) -> bool {
+    super::template::is_set(routing)
+        || route_table(source).is_some_and(|route| route.has("topic_template"))
+}
+
+/// Reads the admission table of a `source`. Without one, the mode is `open`.
+pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Option<AdmissionPlan> {
     let section = match routing.table("admission") {
         Some(section) => section,
         None if routing.has("admission") => return None,
@@ -64,10 +108,9 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         return None;
     }
     // With any other policy, the limit decides which rows are sent instead of holding them.
-    let has_table_topics =
-        super::template::is_set(routing) && on_failure == OnAdmissionFailure::Error;
+    let has_many_topics = has_template(source, routing) && on_failure == OnAdmissionFailure::Error;
     let usual_limit =
-        if has_table_topics { DEFAULT_MAX_TABLE_TOPICS } else { DEFAULT_MAX_DESTINATIONS };
+        if has_many_topics { DEFAULT_MAX_TEMPLATE_TOPICS } else { DEFAULT_MAX_DESTINATIONS };
     Some(AdmissionPlan {
         mode,
         entries: entries?,

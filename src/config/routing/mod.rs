@@ -92,7 +92,7 @@ pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> 
     }
     let default = read_defaults(&routing, false);
     let topic_defaults = read_topic_defaults(&routing);
-    let admission = read_admission(&routing);
+    let admission = read_admission(section, &routing);
     let missing = read_missing(&routing, &routing);
     let plan = RoutingPlan {
         bound: None,
@@ -165,7 +165,7 @@ fn read_table(
     let by_table = read_by_table(routing);
     let breaker = read_breaker(routing);
     let prewarm = read_prewarm(routing);
-    let admission = read_admission(routing);
+    let admission = read_admission(section, routing);
     let missing = read_missing(routing, route.as_ref().unwrap_or(routing));
     let strip = routing.boolean("strip_routing_columns").unwrap_or(false);
     let [topic_column, stream_column] =
@@ -448,8 +448,7 @@ pub(super) fn check_cap(routing: &Section<'_>, plan: &RoutingPlan, known: usize)
     if known > usize::try_from(max_destinations).unwrap_or(usize::MAX) {
         let admission = routing.table_or_empty("admission");
         let seen = format!("{max_destinations}, but the file names {known} destinations");
-        let advice =
-            "raise max_destinations; every destination in use counts toward it permanently";
+        let advice = "raise max_destinations; every destination in use counts toward it";
         let expected = format!("{known} or more");
         admission.fail("max_destinations", words(seen, expected, advice));
     }

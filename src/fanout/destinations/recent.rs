@@ -1,8 +1,8 @@
 //! A cache in front of the destination table, for names of typical length. Names are stored inline
 //! as a few words, so a lookup follows no pointer and makes no call.
 //!
-//! Destinations are never removed, so nothing goes stale. Names that hash to the same entry evict
-//! each other, which at worst costs one table lookup per row.
+//! The cache is cleared when entries are removed. Names that hash to the same entry evict each
+//! other, which at worst costs one table lookup per row.
 
 use std::cell::Cell;
 
@@ -20,8 +20,11 @@ pub(super) struct Recent(Box<[Cell<Seat>; SEATS]>);
 /// Stream, topic and their record.
 type Seat = (Name, Name, DestId);
 
-/// A name of 1 to 16 bytes, stored as its two ends, which may overlap. The default is no name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+const NO_NAME: Name = Name { first: 0, last: 0, length: 0 };
+const EMPTY_SEAT: Seat = (NO_NAME, NO_NAME, DestId(0));
+
+/// A name of 1 to 16 bytes, stored as its two ends, which may overlap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Name {
     first: u64,
     last: u64,
@@ -30,12 +33,15 @@ struct Name {
 
 impl Default for Recent {
     fn default() -> Recent {
-        let empty = (Name::default(), Name::default(), DestId(0));
-        Recent(Box::new([empty; SEATS].map(Cell::new)))
+        Recent(Box::new([EMPTY_SEAT; SEATS].map(Cell::new)))
     }
 }
 
 impl Recent {
+    pub fn clear(&mut self) {
+        self.0.iter().for_each(|seat| seat.set(EMPTY_SEAT));
+    }
+
     /// The cached result of `look_up` for these names.
     #[inline(always)]
     pub fn find(

@@ -46,7 +46,7 @@ pub(super) struct TopicPartition {
 
 impl fmt::Display for TopicPartition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "partition {} of {}", self.partition, self.topic)
+        write!(f, "partition {} of {:#}", self.partition, self.topic)
     }
 }
 

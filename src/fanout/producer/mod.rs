@@ -11,6 +11,7 @@
 mod acked_tails;
 pub(crate) mod exactly_once;
 mod notices;
+mod places;
 mod refresh;
 pub(super) mod refused;
 mod request;
@@ -31,6 +32,7 @@ pub(crate) use self::acked_tails::{SavedTail, TAIL_CHECK_TOKEN};
 use self::exactly_once::ExactlyOnce;
 pub use self::notices::Notice;
 use self::notices::{MessageLoss, NoticeLog};
+use self::places::{Places, Presence};
 use self::refused::RefusedRows;
 pub use self::refused::Written;
 use self::request::confirmed_offset;
@@ -67,6 +69,7 @@ pub struct Producer {
     pub(super) refused_rows: RefusedRows,
     pub(super) open_batch: Groups,
     pub(super) queues: PartitionQueues,
+    places: Places,
     topic_lookups: TopicLookups,
     acked_tails: AckedTails,
     /// The state of `exactly_once`, if it is enabled. The feed creates and saves it.
@@ -99,6 +102,7 @@ impl Producer {
         };
         Producer {
             router: Router::with_plan(plan.clone(), &mut destinations),
+            places: Places::new(&destinations),
             destinations,
             open_batch: Groups::new(max_bytes, concurrent == 1).growing_to(max_grown_bytes),
             queues: PartitionQueues::new(options),
@@ -255,12 +259,14 @@ impl Producer {
             self.destinations.count_toward_limit(dest);
             let entry = self.destinations.at_mut(dest);
             entry.turn = entry.turn.wrapping_add(1);
+            self.places.handle_message(dest, entry);
             if entry.is_live() && entry.facts.is_none() {
                 self.topic_lookups.schedule_lookup(dest);
             }
         }
         self.apply_partition_count_changes(now);
         self.handle_out_of_range_messages(now);
+        self.reassign_places(now);
         batch
     }
 
@@ -269,7 +275,9 @@ impl Producer {
     pub(crate) fn handle_timeout(&mut self, now: Millis) {
         if self.topic_lookups.periodic_refresh.handle_timeout(now, &self.destinations) {
             self.acked_tails.resume_postponed_checks();
+            self.schedule_probes();
         }
+        self.reassign_places(now);
     }
 
     /// Handles an outage of the destination cluster. The outage explains the lost connections, so
@@ -334,6 +342,13 @@ impl Producer {
         volatile.map(|entry| entry.topic.clone()).collect()
     }
 
+    /// The destinations that have messages of this source, and a name that is all digits.
+    pub(crate) fn numeric_destinations(&self) -> Vec<&TopicName> {
+        let entries = self.destinations.all().map(|(_, entry)| entry);
+        let used = entries.filter(|it| it.is_live() && (it.has_acked || it.is_restored));
+        used.map(|entry| &entry.topic).filter(|name| name.has_numeric_part()).collect()
+    }
+
     /// Describes, for status, the reduced size limit of sends, if the destination has closed
     /// connections on larger ones.
     pub(crate) fn describe_send_limit(&self, now: Millis) -> Option<String> {
@@ -350,7 +365,7 @@ impl Producer {
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
         self.handle_out_of_range_messages(now);
         if !self.queues.is_draining()
-            && let Some(request) = self.acked_tails.poll_request()
+            && let Some(request) = self.acked_tails.poll_request().or_else(|| self.poll_probe())
         {
             return Some(request);
         }
@@ -358,7 +373,11 @@ impl Producer {
         let cx = &mut LookupCtx { now, destinations, queues, notice_log };
         topic_lookups.poll_request(cx).or_else(|| match exactly_once {
             Some(exactly_once) => {
-                exactly_once.poll_request(cx, &mut topic_lookups.periodic_refresh)
+                let request = exactly_once.poll_request(cx, &mut topic_lookups.periodic_refresh);
+                for dest in exactly_once.take_destinations_with_skips() {
+                    topic_lookups.handle_delivery(dest, cx.destinations.at_mut(dest));
+                }
+                request
             }
             None => Some(ProducerRequest::from_send(
                 cx.queues.next(now, cx.destinations)?,
@@ -381,6 +400,9 @@ impl Producer {
             }
             return;
         }
+        if self.handle_probe(now, token, &answer) {
+            return self.reassign_places(now);
+        }
         if let (Token::Ensure(dest), Ok(Reply::Topic(info))) = (token, &answer) {
             self.handle_lookup(now, dest, info.as_ref());
         }
@@ -402,6 +424,7 @@ impl Producer {
                     close_breaker_if_idle(&mut self.destinations, &self.queues, dest);
                 }
                 self.apply_partition_count_changes(now);
+                self.reassign_places(now);
             }
             Token::Send(queue) => match confirmed_offset(answer) {
                 Ok(offset) => self.handle_ack(now, queue, offset),
@@ -552,7 +575,7 @@ impl Producer {
     pub fn wake_at(&self) -> Option<Millis> {
         let lookups =
             self.topic_lookups.next_timeout(&self.destinations, self.queues.is_draining());
-        lookups.into_iter().chain(self.queues.wake_at()).min()
+        lookups.into_iter().chain(self.queues.wake_at()).chain(self.places.next_timeout()).min()
     }
 
     /// Begins an orderly stop. Batches that are partly sent are finished, because a restart would
@@ -686,7 +709,14 @@ impl Producer {
         let has_new_acks = info.is_some_and(|it| self.acked_tails.handle_lookup(now, topic, it));
         let found = info.map(|info| info.created_at);
         let (lookups, mut cx) = self.topic_lookups(now);
-        if !lookups.handle_creation_time(&mut cx, dest, found, has_new_acks) {
+        let is_gone = lookups.handle_creation_time(&mut cx, dest, found, has_new_acks);
+        let presence = match (found, is_gone) {
+            (Some(_), _) => Presence::Found,
+            (None, true) => Presence::Deleted,
+            (None, false) => Presence::Missing,
+        };
+        self.handle_presence(now, dest, presence);
+        if !is_gone {
             return;
         }
         self.acked_tails.forget_deleted_topic(&self.destinations.at(dest).topic, found);
@@ -717,9 +747,7 @@ impl Producer {
         entry.counters.messages += acked.messages;
         entry.counters.bytes += acked.bytes;
         entry.counters.sends += 1;
-        if !std::mem::replace(&mut entry.has_acked, true) {
-            self.topic_lookups.handle_first_ack(acked.dest);
-        }
+        self.topic_lookups.handle_delivery(acked.dest, entry);
         let place = TopicPartition { topic: entry.topic.clone(), partition: acked.partition };
         let tail = AckedTail {
             topic_created_at: entry.created_at.unwrap_or(0),
@@ -744,7 +772,7 @@ impl Producer {
         }
         if acked.closed {
             let topic = &self.destinations.at(acked.dest).topic;
-            self.notice_log.push(Notice::Done(format!("{topic} takes messages again")));
+            self.notice_log.push(Notice::Done(format!("{topic:#} takes messages again")));
         }
         if let Some((is_warning, text)) = self.queues.take_send_limit_log_line() {
             self.notice_log.push(if is_warning {

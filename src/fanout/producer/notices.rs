@@ -66,7 +66,7 @@ impl NoticeLog {
 
     /// Logs that an operator has removed acked messages, which is no loss.
     pub fn log_removal(&mut self, topic: &TopicName) {
-        self.log_remark_once(format!("topic {topic} was purged, or its segments were deleted"));
+        self.log_remark_once(format!("topic {topic:#} was purged, or its segments were deleted"));
     }
 
     pub fn log_breaker_opened(
@@ -76,7 +76,7 @@ impl NoticeLog {
         why: impl Display,
     ) {
         let cool_down = plan.routing.breaker.cool_down;
-        self.push(Notice::Unusual(format!("{topic} is left alone for {cool_down:?}: {why}")));
+        self.push(Notice::Unusual(format!("{topic:#} is left alone for {cool_down:?}: {why}")));
     }
 
     /// Counts and logs that a destination has lost messages that it had acked.

@@ -43,8 +43,7 @@ impl TopicRefresh {
         self.next_refresh_at =
             Some(now + BASE_REFRESH_INTERVAL + REFRESH_INTERVAL_PER_TOPIC * destinations.live());
         if self.due_lookups.is_empty() {
-            let known =
-                destinations.all().filter(|(_, entry)| entry.admitted_partition_count().is_some());
+            let known = destinations.all().filter(|(_, entry)| entry.facts.is_some());
             self.due_lookups.extend(known.map(|(dest, _)| dest));
         }
         true
@@ -77,8 +76,8 @@ impl TopicRefresh {
         self.destinations_awaiting_reply.contains(&dest)
     }
 
-    /// Reserves a destination's request token for a request of `exactly_once`, so that no periodic
-    /// lookup uses it meanwhile.
+    /// Reserves a destination's request token for a probe or a request of `exactly_once`, so that
+    /// no lookup uses it meanwhile.
     pub fn reserve_request_token(&mut self, dest: DestId) {
         self.destinations_awaiting_reply.insert(dest);
     }

@@ -206,7 +206,7 @@ pub(super) fn handle_out_of_range_messages(producer: &mut Producer, now: Millis)
                 message.messages().any(|candidate| candidate.id() == row.message_id)
             };
             let row = rows.iter().find(is_this_message).map(|row| row.description.to_string());
-            format!("{}, for {topic}", row.as_deref().unwrap_or("a message"))
+            format!("{}, for {topic:#}", row.as_deref().unwrap_or("a message"))
         });
         let instead = to.map(|to| (to, out_of_range_dead_letter(plan, message, topic, &rows)));
         queues.settle_outside(now, destinations, &outside, instead);

@@ -21,8 +21,8 @@ pub struct DestinationSnapshot {
     pub topic: TopicName,
     /// The topic's partition count, once it has been looked up.
     pub partitions: Option<u32>,
-    /// The destination's state: `ready`, `preparing` until the topic is found, or the reason why
-    /// its messages are held.
+    /// The destination's state: `ready`, `preparing` until the topic is found, `idle` if only an
+    /// earlier run has used it, `deleted`, or the reason why its messages are held.
     pub state: &'static str,
     /// The state of the circuit breaker: `closed`, `open` or `half_open`.
     pub breaker: &'static str,
@@ -156,9 +156,11 @@ impl<'a> DestinationView<'a> {
         let entry = self.entry;
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
         let usual = match entry.standing {
+            _ if entry.is_vacated() => "deleted",
             Standing::Refused(reason) => reason.as_str(),
             Standing::Nowhere => self.obstacle_of_placeholder().as_str(),
             Standing::Live if entry.facts.is_some() => "ready",
+            Standing::Live if entry.is_restored && held_groups == 0 => "idle",
             Standing::Live => "preparing",
         };
         DestinationSnapshot {

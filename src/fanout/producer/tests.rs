@@ -2,6 +2,7 @@
 
 mod changes;
 mod jumps;
+mod places;
 mod removals;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@ use crate::commit::policy::{exponential_delay, shorten_by_jitter};
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
-use crate::fanout::destinations::{DestId, Destinations};
+use crate::fanout::destinations::{DestId, Destination, Destinations};
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
@@ -125,6 +125,15 @@ impl TopicLookups {
         self.pending_lookups.entry(dest).or_default();
     }
 
+    pub fn is_pending(&self, dest: DestId) -> bool {
+        self.pending_lookups.contains_key(&dest)
+    }
+
+    /// Whether a request with the destination's token is outstanding or due.
+    pub fn uses_request_token(&self, dest: DestId) -> bool {
+        self.is_pending(dest) || self.periodic_refresh.has_outstanding_request(dest)
+    }
+
     pub fn outstanding_count(&self) -> usize {
         self.pending_lookups.values().filter(|lookup| lookup.is_outstanding).count()
     }
@@ -144,7 +153,7 @@ impl TopicLookups {
             self.pending_lookups.retain(|&dest, lookup| {
                 let entry = cx.destinations.at(dest);
                 let why = entry.last_error.as_deref().unwrap_or("no answer yet");
-                let text = format!("{} was not ready in time: {why}", entry.topic);
+                let text = format!("{:#} was not ready in time: {why}", entry.topic);
                 cx.notice_log.push(Notice::Unusual(text));
                 if !lookup.is_outstanding {
                     close_breaker_if_idle(cx.destinations, cx.queues, dest);
@@ -240,7 +249,7 @@ impl TopicLookups {
                     self.topic_creation_latency.add(took);
                     let topic = &entry.topic;
                     let partitions = facts.partitions;
-                    let text = format!("made topic {topic} with {partitions} partitions");
+                    let text = format!("made topic {topic:#} with {partitions} partitions");
                     cx.notice_log.push(Notice::Done(text));
                 }
                 return self.handle_topic_found(cx, dest, facts);
@@ -283,7 +292,7 @@ impl TopicLookups {
             let event = if found.is_some() { "recreated" } else { "deleted" };
             report_vanished_acks(cx, dest, event, may_have_crashed);
         } else if found.is_some() {
-            cx.notice_log.push(Notice::Done(format!("topic {} was recreated", entry.topic)));
+            cx.notice_log.push(Notice::Done(format!("topic {:#} was recreated", entry.topic)));
         }
         true
     }
@@ -302,13 +311,21 @@ impl TopicLookups {
             let before = before.partitions;
             let now = facts.partitions;
             cx.notice_log
-                .push(Notice::Done(format!("{topic} has {now} partitions now, it had {before}")));
+                .push(Notice::Done(format!("{topic:#} has {now} partitions now, it had {before}")));
             self.handle_topic_found(cx, dest, facts);
         }
     }
 
-    /// Has the topic recorded in the state file, because it now has a message to lose.
-    pub fn handle_first_ack(&mut self, dest: DestId) {
+    /// Records that a message has reached its topic. The first one has the topic recorded in the
+    /// state file, because it now has a message to lose, and a place to keep.
+    pub fn handle_delivery(&mut self, dest: DestId, entry: &mut Destination) {
+        if !std::mem::replace(&mut entry.has_acked, true) {
+            self.save_again(dest);
+        }
+    }
+
+    /// Has the topic's record in the state file brought up to date.
+    pub fn save_again(&mut self, dest: DestId) {
         self.unchecked_creation_times.push((dest, false));
     }
 
@@ -377,7 +394,7 @@ impl TopicLookups {
         let entry = cx.destinations.at_mut(dest);
         let require = self.plan.require_durable;
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
-            let text = format!("topic {} is not durable: {why}", entry.topic);
+            let text = format!("topic {:#} is not durable: {why}", entry.topic);
             cx.notice_log.log_remark_once(text.clone());
             if require == RequireDurable::Refuse {
                 entry.set_last_error(&text);
@@ -392,7 +409,7 @@ impl TopicLookups {
             let topic = &entry.topic;
             let advice = self.plan.partition_key_advice();
             cx.notice_log.log_remark_once(format!(
-                "unordered: {topic} has several partitions and rows have no partition key, so a \
+                "unordered: {topic:#} has several partitions and rows have no partition key, so a \
                  consumer may read the changes of a row out of order; {advice}"
             ));
         }
@@ -416,7 +433,7 @@ impl TopicLookups {
 /// if a crash can be the cause.
 fn report_vanished_acks(cx: &mut LookupCtx<'_>, dest: DestId, event: &str, may_have_crashed: bool) {
     let topic = cx.destinations.at(dest).topic.clone();
-    let text = format!("topic {topic} was {event}: the messages it had acked are gone");
+    let text = format!("topic {topic:#} was {event}: the messages it had acked are gone");
     let circumstances = Circumstances { may_have_crashed, ..Circumstances::NO_EXCUSE };
     if judge(Evidence::TopicReplaced, circumstances).is_loss() {
         let text = format!("{text}, because an operator deleted it or the server lost its data");

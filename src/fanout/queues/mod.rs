@@ -333,7 +333,7 @@ impl PartitionQueues {
             let partition = queue.partition;
             Some(format!(
                 "the destination closes the connection on the message with id {id} for partition \
-                 {partition} of {topic}, which needs a frame of {frame} bytes"
+                 {partition} of {topic:#}, which needs a frame of {frame} bytes"
             ))
         })
     }

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use super::{BatchWriter, MessagePlacement, SourceMessage};
 use crate::fanout::admission::{Disposition, Reason};
 use crate::fanout::dead_letter::LetterReason;
-use crate::fanout::destinations::DestId;
+use crate::fanout::destinations::{Claims, DestId};
 use crate::fanout::route::{BoundRoute, Routed};
 use crate::fanout::transform::{
     DEAD_LETTER_HEADER_BYTES, MAX_INPUT_GROWTH_BYTES, ScanError, TransformedMessage,
@@ -52,6 +52,9 @@ pub(crate) struct AdmittedMessageList {
     /// The dropped and unmatched messages. They are added to the producer's counts only when the
     /// list is appended.
     uncounted_outcomes: Outcomes,
+    /// The entries and places that the messages need. They too count only when the list is
+    /// appended, so that a list which is refused or put off takes none.
+    claims: Claims,
     /// The bytes that transforms and dead-letter headers may still add to the list.
     room_for_growth: usize,
 }
@@ -65,30 +68,43 @@ impl AdmittedMessageList {
         let mut list = AdmittedMessageList {
             message_placements: Vec::new(),
             uncounted_outcomes: writer.producer.outcomes.empty(),
+            claims: Claims::default(),
             room_for_growth: MAX_INPUT_GROWTH_BYTES,
         };
+        writer.producer.destinations.begin_claims();
+        let placed = list.place_messages(writer, route, messages);
+        list.claims = writer.producer.destinations.withdraw_claims();
+        placed.map(|()| list)
+    }
+
+    fn place_messages<M: SourceMessage<Error = Infallible>>(
+        &mut self,
+        writer: &mut BatchWriter<'_>,
+        route: &BoundRoute,
+        messages: impl Iterator<Item = M>,
+    ) -> Result<(), MessageListRefusal> {
         let edits = may_change_payload(route);
         for message in messages {
             if edits {
-                list.room_for_growth += message.payload().map_or(0, <[u8]>::len);
+                self.room_for_growth += message.payload().map_or(0, <[u8]>::len);
             }
             writer.for_each_transformed::<M, MessageListRefusal>(
                 route,
                 message,
                 |writer, route, message| {
-                    let place = list.place_next_message(writer, route, message)?;
+                    let place = self.place_next_message(writer, route, message)?;
                     if edits && place.is_some() {
-                        list.take_room(SourceMessage::payload(&message).map_or(0, <[u8]>::len))?;
+                        self.take_room(SourceMessage::payload(&message).map_or(0, <[u8]>::len))?;
                     }
                     // Forget what the transforms decided. They run again when the list is appended,
                     // and a message that they cannot read must be counted only then.
                     message.decisions = Default::default();
-                    list.message_placements.push(place);
+                    self.message_placements.push(place);
                     Ok(())
                 },
             )?;
         }
-        Ok(list)
+        Ok(())
     }
 
     fn place_next_message<M: SourceMessage>(
@@ -178,6 +194,7 @@ impl AdmittedMessageList {
         messages: impl Iterator<Item = M>,
     ) -> Result<(), M::Error> {
         let edits = may_change_payload(route);
+        writer.producer.destinations.grant(self.claims);
         writer.producer.outcomes.merge(self.uncounted_outcomes);
         let mut places = self.message_placements.into_iter();
         for message in messages {

@@ -15,6 +15,7 @@ mod files;
 mod gateway;
 mod inventory;
 mod nodes;
+mod number_columns;
 mod rights;
 mod routed;
 mod second_copies;
@@ -28,7 +29,6 @@ use std::sync::Arc;
 
 use self::inventory::{Inventory, SavedPositions};
 use self::selection::Selected;
-use crate::batch::TopicName;
 use crate::config::{
     Config, DeliveryPlan, MirrorPlan, MqttPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
 };
@@ -38,6 +38,7 @@ use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::table_record;
 use crate::ingest::source::SourceError;
+use crate::ops::check::used_destinations;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -115,17 +116,6 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     findings.extend(rights::findings(plan, &selected, &inventory));
     findings.extend(alias::findings(&expanded(plan, &selected), &inventory));
     shorten(join_notes(findings))
-}
-
-/// The destinations that a source has used without naming them, such as those of a `topic_column`.
-fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> {
-    let entry = routed_start(source, files).ok().and_then(|saved| saved.entry);
-    let plan = &source.delivery;
-    let named = source.delivery.literals();
-    let may_use_again = plan.routing.bound.is_none() && plan.route().is_none();
-    let used = entry.into_iter().flat_map(|entry| entry.delivery.destinations.into_keys());
-    let usable = used.filter(|topic| may_use_again || plan.can_name_after_value(topic));
-    usable.filter(|topic| !named.contains(topic)).collect()
 }
 
 /// The positions from which a start would continue. `mirrors` has the entries of each mirror.

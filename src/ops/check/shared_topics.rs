@@ -42,7 +42,7 @@ fn warning(source: &RoutedPlan, other: &RoutedPlan) -> Option<Finding> {
     let subject = format!("sources.{}: shared_topic", own_plan.key);
     let seen = format!(
         "a repair or a TRUNCATE of {table} would also remove the rows that sources.{} sends to \
-         {topic}",
+         {topic:#}",
         other_plan.key
     );
     let expected = "one capture for each table name in a topic";

@@ -190,7 +190,7 @@ impl<'a> PartitionCursor<'a> {
         let cluster = self.log.cluster();
         let topic = &self.topic;
         let partition = self.partition;
-        complain(&format!("warning: {topic} partition {partition} on {cluster}: {text}"));
+        complain(&format!("warning: {topic:#} partition {partition} on {cluster}: {text}"));
     }
 
     async fn poll(&mut self, bytes: u64) -> Result<(), AdminError> {

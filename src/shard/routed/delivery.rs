@@ -16,7 +16,9 @@ use crate::shard::cluster::dialer::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
-use crate::statefile::routed::{DeliveryState, RoutedState, keep_newest_destinations};
+use crate::statefile::MAX_DESTINATIONS;
+use crate::statefile::routed::{DeliveryState, RoutedState};
+use crate::status::numeric_names;
 use crate::status::reason;
 use crate::time::{Millis, Now};
 
@@ -38,6 +40,7 @@ pub(super) struct FeedDelivery {
     awaited_save_generation: Option<u64>,
     /// When and why `exactly_once` last could not rule out that messages were repeated.
     possible_repeats_note: Option<(Millis, String)>,
+    has_logged_numeric_names: bool,
 }
 
 impl FeedDelivery {
@@ -48,6 +51,9 @@ impl FeedDelivery {
         saved: Option<DeliveryState>,
     ) -> FeedDelivery {
         let mut producer = Producer::with_plan(plan.clone());
+        if let Some(saved) = &saved {
+            producer.restore_places(ctx.now.mono, &saved.destinations);
+        }
         producer.start(ctx.now.mono);
         let sender = RequestSender::new(ctx, dialer, &plan);
         FeedDelivery {
@@ -60,6 +66,7 @@ impl FeedDelivery {
             last_error: String::new(),
             awaited_save_generation: None,
             possible_repeats_note: None,
+            has_logged_numeric_names: false,
         }
     }
 
@@ -182,6 +189,10 @@ impl FeedDelivery {
         let may_send =
             may_send && !ctx.commit_lane.failing() && self.awaited_save_generation.is_none();
         self.sender.send_due_requests(ctx, &mut self.producer, may_send);
+        if self.producer.exactly_once.is_some() {
+            // Messages that it has found at their topics bring no reply.
+            self.save_used_topics(ctx);
+        }
         self.perform_exactly_once_requests(ctx);
     }
 
@@ -230,19 +241,38 @@ impl FeedDelivery {
         let (messages, bytes) = self.producer.acked_so_far();
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
+        self.save_used_topics(ctx);
+        self.log_notices(ctx);
+    }
+
+    /// Brings the topics in the state file up to date.
+    fn save_used_topics(&mut self, ctx: &mut Ctx<'_>) {
         let known = &mut self.state.destinations;
         // If rows reached such a topic before a kill, a later TRUNCATE would miss them.
         let mut found = self.producer.unchecked_topics().into_iter();
         let must_save_first =
             found.any(|(topic, _)| self.plan.must_remember(&topic) && !known.contains_key(&topic));
-        let needs_save = self.producer.update_saved_topics(ctx.now.mono, known);
-        keep_newest_destinations(known, 0);
+        if !self.producer.update_saved_topics(ctx.now.mono, known) {
+            return;
+        }
+        self.producer.trim_saved_topics(known, MAX_DESTINATIONS);
         if must_save_first && self.has_state_file_entry {
             self.awaited_save_generation = Some(self.request_immediate_save(ctx));
-        } else if needs_save && self.has_state_file_entry {
+        } else if self.has_state_file_entry {
             self.request_save(ctx);
         }
-        self.log_notices(ctx);
+        self.log_numeric_names(ctx);
+    }
+
+    /// Warns once if a destination in use has a name that is all digits.
+    pub fn log_numeric_names(&mut self, ctx: &mut Ctx<'_>) {
+        if !self.has_logged_numeric_names
+            && let Some(seen) = numeric_names::describe(&self.producer.numeric_destinations())
+        {
+            self.has_logged_numeric_names = true;
+            let code = reason::NUMERIC_NAME.code;
+            self.log(ctx, true, format!("{code}: {seen}; `tidegate status` shows what to do"));
+        }
     }
 
     /// Handles the reply to a topic lookup that verifies a node's identity. A node outside the

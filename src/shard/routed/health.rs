@@ -78,7 +78,7 @@ impl RoutedHealth<'_> {
         let since = self.barrier.last_progress_at();
         let failures = self.barrier.failures_since_progress();
         let is_waiting = !self.producer.is_empty();
-        let topic = self.producer.pinned_by().map(ToString::to_string).unwrap_or_default();
+        let topic = self.producer.pinned_by().map(|it| format!("{it:#}")).unwrap_or_default();
         if let Some(detail) = self.producer.describe_refused_message() {
             return Some((since, reason::MESSAGE_TOO_LARGE, detail));
         }
@@ -96,8 +96,11 @@ impl RoutedHealth<'_> {
         if let Some(error) = self.producer.delivery_problems(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };
             let is_named = !(error.topic.stream.is_empty() && error.topic.topic.is_empty());
-            let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
-            let detail = format!("{place}{}{colon}{}", error.obstacle.as_str(), error.detail);
+            let place = if is_named { format!("{:#}: ", error.topic) } else { String::new() };
+            let mut detail = format!("{place}{}{colon}{}", error.obstacle.as_str(), error.detail);
+            if error.obstacle == DeliveryObstacle::Refused(Refusal::Cap) {
+                detail = format!("{detail}; {}", self.producer.describe_places());
+            }
             let reason = match error.obstacle {
                 DeliveryObstacle::WaitingDestination
                 | DeliveryObstacle::Refused(Refusal::CircuitOpen)

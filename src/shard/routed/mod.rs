@@ -43,7 +43,7 @@ use crate::ingest::source::{Source, SourceError, Stop};
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
 use crate::status::losses::Loss;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::{Status, reason};
+use crate::status::{Status, numeric_names, reason};
 use crate::time::{Millis, Now};
 
 /// A source with a backlog asks to keep each batch open for some extra time. The interval between
@@ -151,6 +151,7 @@ impl RoutedFeed {
             outcomes.record((MessageOutcome::Lost, "gap"), 1, || gap.why.clone());
         }
         delivery.restore_tails(ctx.now, saved_tails.as_ref());
+        delivery.log_numeric_names(ctx);
         RoutedFeed {
             id,
             has_reset_gap: reset_gap.is_some(),
@@ -398,11 +399,16 @@ impl RoutedFeed {
             *status.gaps.get_or_insert(0) += 1;
         }
         let condition = health.current_condition(&self.runner.condition, now);
+        let mut advised_problem = self.runner.advised_problem.clone();
+        let condition = condition.or_note(reason::NUMERIC_NAME, || {
+            let problem = numeric_names::problem(plan, &producer.numeric_destinations())?;
+            Some(advised_problem.insert(problem).detail.clone())
+        });
         RoutedSnapshot {
             id: self.id,
             source: plan.key.clone(),
             condition: health::with_loss(condition, status.loss_meanwhile),
-            advised_problem: self.runner.advised_problem.clone(),
+            advised_problem,
             status,
             held_by: producer.pinned_by().cloned(),
             restart_may_repeat: producer.restart_may_repeat(),

@@ -173,6 +173,9 @@ impl SourceRunner {
         {
             self.handle_event(ctx, SourceEvent::Saved)?;
         }
+        if self.delivery.producer.is_counting_places(ctx.now.mono) {
+            return Ok(());
+        }
         self.is_waiting_for_acks = self.must_wait_for_acks(ctx);
         if self.is_waiting_for_acks || !self.memory.has_oversized_input() {
             return self.poll_until_idle_or_full(ctx);

@@ -176,25 +176,26 @@ variants! {
          255 bytes, or is not printable text" =>
         if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>";
     TOO_MANY_DESTINATIONS = DESTINATION_REFUSED,
         "a message is held, because its topic would exceed max_destinations" =>
-        "raise max_destinations in [sources.<source>.routing.admission], and <reload>",
+        "if you want a topic for each such value, raise max_destinations in \
+         [sources.<source>.routing.admission], and <reload>",
         if Polled "correct the row where it is stored, and <restart>",
-        "keep such messages as dead letters: <set-dead-letter>, and <reload>";
+        "if the values are a mistake, keep such messages as dead letters: <set-dead-letter>, \
+         refuse their topics with the denylist or the allowlist, which frees their places, and \
+         <reload>",
+        "free places by deleting topics on <to> that nobody needs, which loses their messages";
     NO_SUCH_PARTITION = DESTINATION_REFUSED,
         "a message is held, because its topic has no partition with that number" =>
         "add partitions to the topic on <to>, and <restart>",
         if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>";
     HELD_TOO_LARGE = DESTINATION_REFUSED,
         "a message is held, because it is larger than Iggy allows" =>
         if Polled "correct the row where it is stored, and <restart>",
         "record such messages as dead letters, which loses their payloads: <set-dead-letter>, \
          and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>";
 }

@@ -1,5 +1,6 @@
 //! `kind = "http"` with the real binary: a daemon, a broker, and a sender that writes raw HTTP.
 
+mod admission;
 mod dead_letters;
 mod delivery;
 mod endpoints;

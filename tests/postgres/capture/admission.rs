@@ -91,6 +91,39 @@ fn a_full_table_of_destinations_holds_in_every_mode_unless_the_operator_wrote_ot
     daemon.stop();
 }
 
+#[test]
+fn an_established_topic_keeps_its_place_after_a_crash_in_a_flood() {
+    let mut stage = Stage::new(EVENTS, PLAIN);
+    stage.add_source("typed", &source("typed", "max_destinations = 2"));
+    let mut daemon = stage.all_streaming(2);
+    stage.pg.sql("insert into events values (1, 'orders')");
+    arrived(&stage, &mut daemon, "typed", "orders", &[1]);
+    stage.wait_confirmed_of(&mut daemon, "typed");
+    stage.pg.sql("insert into events select n, 'retry.' || n from generate_series(2, 9) n");
+    stage.degraded(&mut daemon, "typed", &["/retry.3", "names that wait for one: 7"]);
+    daemon.kill();
+    stage.pg.sql("insert into events values (10, 'orders')");
+    let mut daemon = stage.start();
+    arrived(&stage, &mut daemon, "typed", "orders", &[1, 10]);
+    daemon.stop();
+}
+
+#[test]
+fn check_warns_of_an_integer_column_that_names_streams() {
+    let sql = "create domain tenant as int; \
+               create table events (id bigint primary key, tenant_id tenant, kind text)";
+    let mut stage = Stage::new(sql, PLAIN);
+    let by_tenant = "stream_column = \"tenant_id\"\ntopic_column";
+    stage.add_source("typed", &source("typed", "").replace("topic_column", by_tenant));
+    stage.add_source("text", &source("text", ""));
+    let file = stage.home.config_file();
+    std::fs::write(&file, stage.config()).unwrap();
+    let (_, said, _) = stage.home.run(&["check", "--config", file.to_str().unwrap()]);
+    let rule = "`stream = \"tenant-{column.tenant_id}\"` and `topic = \"{column.kind}\"` in \
+                [[sources.typed.routing.rules]]";
+    assert!(said.contains(rule) && said.matches("numeric_name").count() == 1, "{said}");
+}
+
 /// Row 1 was committed behind `before` and may be confirmed; row 2 is held.
 fn stage_after_first(stage: &Stage, before: u64) -> u64 {
     let second = stage.got_of("open-letters", "dead");

@@ -89,6 +89,7 @@ pub(crate) struct ExactlyOnce {
     /// A message of the current period has no stamp.
     has_unstamped: bool,
     skipped: u64,
+    destinations_with_skips: Vec<DestId>,
 }
 
 impl ExactlyOnce {
@@ -338,6 +339,11 @@ impl ExactlyOnce {
         });
     }
 
+    /// The destinations at which messages were found since the last call. They get no ack.
+    pub(super) fn take_destinations_with_skips(&mut self) -> Vec<DestId> {
+        std::mem::take(&mut self.destinations_with_skips)
+    }
+
     /// Takes sends from the queues until one has messages that its topic lacks, and may go.
     fn poll_send(&mut self, cx: &mut LookupCtx<'_>) -> Option<Send> {
         loop {
@@ -361,6 +367,7 @@ impl ExactlyOnce {
             if let Some(found) = found.filter(|found| found.contains(&true)) {
                 self.skipped += found.iter().filter(|is_found| **is_found).count() as u64;
                 self.quiet_periods = 0;
+                self.destinations_with_skips.push(send.dest);
                 cx.queues.requeue_undelivered(cx.now, cx.destinations, queue, &found);
                 continue;
             }

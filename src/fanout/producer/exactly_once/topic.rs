@@ -276,7 +276,7 @@ impl ReadBackTopic {
     }
 
     fn report(&self, shared: &mut ReadBackShared, id: u32, why: &str) {
-        let place = |(_, name): &(DestId, TopicName)| format!("partition {id} of {name}: {why}");
+        let place = |(_, name): &(DestId, TopicName)| format!("partition {id} of {name:#}: {why}");
         shared.counted = 0;
         shared.doubts.push(self.dest.as_ref().map_or_else(|| why.to_owned(), place));
     }

@@ -170,6 +170,7 @@ impl Inventory {
             let mut database = database.await;
             if let Some(source) = plan.routed.iter().find(|source| source.delivery.key == key) {
                 super::snapshots::ask(source, &mut database, resolver.clone()).await;
+                super::number_columns::ask(source, &mut database, resolver.clone()).await;
             }
             inventory.databases.insert(key, database);
         }

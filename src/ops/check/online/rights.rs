@@ -123,7 +123,7 @@ impl<'a> Needs<'a> {
 
     fn dead_letters(&mut self, plan: &MirrorPlan, topic: &TopicName) {
         let to = &*plan.to.key;
-        let subject = format!("sources.{}: {topic}", self.source);
+        let subject = format!("sources.{}: {topic:#}", self.source);
         match self.look(to, topic) {
             Some(TopicLookup::Refused(error)) => {
                 self.findings.push(super::validate::refused(subject, to, topic, *error, true));
@@ -209,7 +209,7 @@ impl<'a> Needs<'a> {
         if allows == Some(true) || !self.reported.insert((cluster.to_owned(), grant.clone())) {
             return;
         }
-        let subject = format!("sources.{}: {name}", self.source);
+        let subject = format!("sources.{}: {name:#}", self.source);
         let user = format!("the user of cluster {cluster}");
         self.findings.push(match allows {
             None => Finding::note(

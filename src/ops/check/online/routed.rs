@@ -58,7 +58,7 @@ pub(super) fn findings(
         }));
         findings.extend(plan.literals().into_iter().filter_map(|topic| {
             let TopicLookup::Found(info) = answers.topics.get(&topic)? else { return None };
-            snapshot_order::existing_topic(source, &topic.to_string(), info.partitions_count)
+            snapshot_order::existing_topic(source, &format!("{topic:#}"), info.partitions_count)
         }));
     }
     findings
@@ -212,7 +212,7 @@ impl NamedDestinations<'_> {
     }
 
     fn subject(&self, topic: &TopicName) -> String {
-        format!("sources.{}: {topic}", self.plan.key)
+        format!("sources.{}: {topic:#}", self.plan.key)
     }
 }
 
@@ -225,7 +225,7 @@ pub(super) fn upstream_cluster_findings(
     let look = |cluster: &str, name: &TopicName| inventory.reached(cluster)?.topics.get(name);
     let destinations = delivery.literals();
     let validator = |name: &TopicName| {
-        let subject = format!("sources.{}: {name}", delivery.key);
+        let subject = format!("sources.{}: {name:#}", delivery.key);
         let suggestion = inventory.reached(from)?.suggestion(name);
         let (class, seen, expected, advice) = match look(from, name)? {
             TopicLookup::Refused(error) => {

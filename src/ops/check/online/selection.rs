@@ -154,7 +154,7 @@ impl Selected {
             }];
         }
         let about =
-            |topic: &TopicName, seen: &str| Finding::note(format!("{source}: {topic}"), seen);
+            |topic: &TopicName, seen: &str| Finding::note(format!("{source}: {topic:#}"), seen);
         let added = self.plan.topics.iter().filter(|it| !listed.topics.contains(it)).count();
         let seen = format!("its patterns select {added} topics; `tidegate plan` lists them");
         let class = if added == 0 { Class::Warning } else { Class::Note };

@@ -605,7 +605,7 @@ impl<'a> TopicValidator<'a> {
     }
 
     fn subject(&self, topic: &TopicName) -> String {
-        format!("sources.{}: {topic}", self.source.key)
+        format!("sources.{}: {topic:#}", self.source.key)
     }
 
     fn note(&mut self, topic: &TopicName, seen: String) {
@@ -630,7 +630,7 @@ impl<'a> TopicValidator<'a> {
 pub(super) fn mirrored_destinations(plan: &DeliveryPlan, inventory: &Inventory) -> Vec<Finding> {
     let warning = |name: TopicName| {
         let origin = inventory.reached(&plan.to.key)?.marks.get(&name)?.last()?;
-        Some(second_writer(format!("sources.{}: {name}", plan.key), &origin.describe_mark()))
+        Some(second_writer(format!("sources.{}: {name:#}", plan.key), &origin.describe_mark()))
     };
     plan.literals().into_iter().filter_map(warning).collect()
 }

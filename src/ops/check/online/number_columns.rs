@@ -1,0 +1,72 @@
+//! Asks whether a column that names streams or topics has an integer type, so that every name is
+//! all digits.
+
+use std::rc::Rc;
+
+use super::database::{Database, answer};
+use crate::config::RoutedPlan;
+use crate::ingest::postgres::finding::{Finding, Level};
+use crate::pg_wire::query::quote_literal;
+use crate::shard::driver::pg::link::PgLink;
+use crate::shard::driver::resolve::Resolver;
+use crate::shard::event::PgCommand;
+use crate::status::numeric_names::{DANGER, EXPECTED, NumericParts, prefix_advice};
+use crate::status::reason::NUMERIC_NAME;
+
+/// Adds to the findings of a database that has answered. A failure is left to the other checks.
+pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: Rc<Resolver>) {
+    let routing = &source.delivery.routing;
+    let columns = Vec::from_iter(routing.stream_column.iter().chain(&routing.topic_column));
+    let (Some(login), Database::Judged(findings)) = (source.postgres(), database) else { return };
+    if columns.is_empty() {
+        return;
+    }
+    let Ok(mut link) = PgLink::open(login.clone(), false, resolver).await else { return };
+    let results = answer(&mut link, PgCommand::Query(integer_columns_sql(&columns))).await;
+    link.close().await;
+    if let Ok(Ok(results)) = results {
+        findings.extend(warning(source, results.iter().flat_map(|it| &it.rows)));
+    }
+}
+
+/// Lists the schema, table, name and type of each of these columns that has an integer type, or a
+/// domain over one.
+fn integer_columns_sql(columns: &[&String]) -> String {
+    let names = Vec::from_iter(columns.iter().map(|name| quote_literal(name))).join(", ");
+    format!(
+        "SELECT n.nspname, c.relname, a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod) \
+         FROM pg_catalog.pg_attribute a \
+         JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+         JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+         WHERE a.attname = ANY (ARRAY[{names}]::pg_catalog.name[]) \
+         AND c.relkind IN ('r', 'p', 'v', 'm', 'f') \
+         AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
+         AND t.typoutput::pg_catalog.text IN ('int2out', 'int4out', 'int8out', 'oidout') \
+         ORDER BY 1, 2, 3"
+    )
+}
+
+/// The warning about those `rows` of the query whose columns name destinations.
+fn warning<'r>(
+    source: &RoutedPlan,
+    rows: impl Iterator<Item = &'r Vec<Option<String>>>,
+) -> Option<Finding> {
+    let plan = &source.delivery;
+    let tables = source.rows()?.tables;
+    let mut parts = NumericParts::default();
+    let mut first = None;
+    for row in rows {
+        let [Some(schema), Some(table), column @ Some(name), Some(kind)] = row.as_slice() else {
+            continue;
+        };
+        if tables.includes(schema, table) && plan.destination_of_table(schema, table).is_none() {
+            parts.stream |= plan.routing.stream_column == *column;
+            parts.topic |= plan.routing.topic_column == *column;
+            first.get_or_insert_with(|| format!("column {name:?} of {schema}.{table} is {kind}"));
+        }
+    }
+    let found = format!("{}, and names destinations: {DANGER}", first?);
+    let fix = prefix_advice(plan, parts);
+    Some(Finding::new(Level::Warning, NUMERIC_NAME.code, found, EXPECTED, fix))
+}
