@@ -345,6 +345,21 @@ groups:
             `tidegate status` says why. Compare the destination with upstream, and run
             `tidegate acknowledge`.
 
+  # This alert fires until an operator replays or discards the letters.
+  - name: tidegate-dead-letters
+    rules:
+      - alert: TidegateDeadLettersUnsettled
+        expr: |
+          tidegate_source_dead_letters > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} has {{ $value }} {{ $labels.state }} dead letters
+          description: >-
+            These messages have not reached their topic. `tidegate dead-letters list` says why.
+            Correct the routing and run `tidegate dead-letters replay`, or give them up with
+            `tidegate dead-letters discard`. Expired letters can only be discarded.
+
   # These alerts report events, and resolve after an hour. Events are likely right after a start,
   # before the first scrape, where increase() cannot see them. So each counter is also read directly
   # while the process is young.

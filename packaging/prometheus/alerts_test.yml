@@ -397,6 +397,20 @@ tests:
         exp_samples:
           - { labels: '{source="suspected"}', value: 1 }
 
+  - name: dead letters wait, and are replayed three hours later
+    interval: 4m
+    input_series:
+      - series: 'tidegate_source_dead_letters{job="tidegate", instance="a", source="shop", state="waiting"}'
+        values: 0 0 137x45 0x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateDeadLettersUnsettled, exp_alerts: [] }
+      - { eval_time: 200m, alertname: TidegateDeadLettersUnsettled, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDeadLettersUnsettled", alertstate="firing"})
+        eval_time: 180m
+        exp_samples:
+          - { labels: '{source="shop"}', value: 1 }
+
   - name: messages are rejected in an old process
     interval: 1m
     input_series:

@@ -332,10 +332,13 @@ impl SourceList {
         sources
     }
 
-    /// The first status carries the ledgers of all sources.
+    /// The first status carries the ledgers and the counts of dead letters of all sources.
     fn take_ledgers(&mut self, statuses: &mut [ShardStatus]) {
         let Some(first) = statuses.first_mut() else { return };
-        self.list.iter_mut().for_each(|it| it.ledger = first.ledgers.remove(&it.info.key));
+        for source in &mut self.list {
+            source.ledger = first.ledgers.remove(&source.info.key);
+            source.dead_letters = first.dead_letters.remove(&source.info.key);
+        }
     }
 
     fn add(&mut self, info: ConfiguredSource) -> usize {
@@ -347,6 +350,7 @@ impl SourceList {
             subject: String::new(),
             findings: Vec::new(),
             ledger: None,
+            dead_letters: None,
             offsets: None,
             readiness: None,
             feeds: Vec::new(),

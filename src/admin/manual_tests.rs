@@ -43,6 +43,7 @@ fn full_scrape() -> String {
     mirror.readiness = Some(Default::default());
     mirror.share = Some(Default::default());
 
+    view.sources[1].dead_letters = Some(Default::default());
     let status = &mut view.sources[1].routed.as_mut().unwrap().snapshot.status;
     status.files =
         Some(FileStatus { followed: 0, backlog_bytes: 0, lost_bytes: 0, empty_lines: 0 });

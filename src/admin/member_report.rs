@@ -116,6 +116,7 @@ fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usiz
         is_paused: source.conditions().any(|it| pauses.contains(&it.reason)),
         lag_as_of: source.lag_as_of,
         failover_loss: source.failover_loss,
+        dead_letters: source.dead_letters.clone(),
         omitted: source.feeds.len() - feeds.len(),
         omitted_behind: behind.saturating_sub(feeds.len()),
         status,

@@ -100,6 +100,7 @@ impl Collector for Exposition {
         let mut out = MetricWriter { encoder };
         self.encode_sources(&mut out)?;
         super::losses::encode(&self.view, &mut out)?;
+        super::dead_letters::encode(&self.view, &mut out)?;
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, self.now, &mut out)?;
         super::topic_lag::encode(&self.view, &mut out)?;

@@ -17,6 +17,7 @@ mod abandon;
 mod bottleneck;
 mod connectors;
 mod console;
+mod dead_letters;
 mod derive;
 pub(crate) mod gateway;
 mod group;

@@ -24,6 +24,7 @@ use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, ShardSnapshot, Source
 use crate::status::Condition;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
+use crate::status::dead_letters::LetterCount;
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -240,6 +241,8 @@ pub(crate) struct SourceOverview {
     pub findings: Vec<SourceFinding>,
     /// The unacknowledged losses, once they are known.
     pub ledger: Option<LossLedger>,
+    /// This daemon's count, if the source has a dead-letter topic and that has been looked up.
+    pub dead_letters: Option<LetterCount>,
     /// Set if the mirror syncs consumer offsets.
     pub offsets: Option<OffsetFigures>,
     /// Set if it syncs offsets or permissions.

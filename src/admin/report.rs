@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::bottleneck::BottleneckReport;
+use super::dead_letters::DeadLetterReport;
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
@@ -140,6 +141,8 @@ pub(super) struct SourceStatusReport {
     findings: Vec<FindingReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     losses: Option<Vec<UnacknowledgedLossReport>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dead_letters: Option<DeadLetterReport>,
     history: Vec<ChangeReport>,
     feeds: Vec<FeedStatusReport>,
     capture: Option<SlotStatusReport>,
@@ -240,8 +243,11 @@ struct StuckReport {
 
 /// The whole state of the daemon.
 pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
-    let with_group =
-        |it| SourceStatusReport { group: group_view(view, it, now), ..source_report(it, now) };
+    let with_group = |it| SourceStatusReport {
+        group: group_view(view, it, now),
+        dead_letters: DeadLetterReport::of(view, it),
+        ..source_report(it, now)
+    };
     StatusReport {
         daemon: DaemonReport {
             version: view.info.version,
@@ -355,6 +361,7 @@ pub(super) fn source_report_with(
         readiness: source.readiness.as_ref().map(ReadinessReport::from),
         bottleneck: BottleneckReport::of(source),
         group: None,
+        dead_letters: None,
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),

@@ -39,7 +39,7 @@ enum TopLevelCommand {
     /// Fail over to a mirror's destination: wait until the mirror has caught up, sync the consumer
     /// offsets, compare the newest messages, and stop the mirror for good
     Cutover(cutover::CutoverArgs),
-    /// List, show or replay the messages in a source's dead-letter topic
+    /// List, show, replay or discard the messages in a source's dead-letter topic
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLetterCommand),
     /// Mirror a million messages between two built-in brokers while a producer writes, kill the

@@ -1,23 +1,29 @@
 //! `tidegate dead-letters`: the arguments and the output. [`crate::ops::dead_letters`] does the
 //! work.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use super::confirm::Terminal;
 use super::{Exit, report};
 use crate::config::Config;
-use crate::ops::dead_letters::{DeadLetterAction, DeadLetterOutput, DeadLetterRequest};
+use crate::ops::dead_letters::{
+    DeadLetterAction, DeadLetterOutput, DeadLetterRequest, LetterFilter, parse_offsets,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLetterCommand {
-    /// List the dead letters that have not been replayed
+    /// List the dead letters that are neither replayed nor discarded
     List(ListArgs),
     /// Print one dead letter with its headers and payload
     Show(ShowLetterArgs),
     /// Route the dead letters by the current configuration, and send the letters that are no longer
     /// refused
     Replay(ReplayArgs),
+    /// Give up dead letters, so that they no longer wait; nothing is deleted in Iggy
+    Discard(DiscardArgs),
 }
 
 #[derive(Debug, Args)]
@@ -37,10 +43,39 @@ struct SourceArgs {
 }
 
 #[derive(Debug, Args)]
+struct FilterArgs {
+    /// Only the letters with this reason, as `list` prints it, or `expired`
+    #[arg(long, value_name = "REASON")]
+    reason: Option<String>,
+    /// Only the letters that were meant for this topic
+    #[arg(long, value_name = "STREAM/TOPIC")]
+    destination: Option<String>,
+    /// Only the letters in this partition of the dead-letter topic
+    #[arg(long, value_name = "NUMBER")]
+    partition: Option<u32>,
+    /// Only the letters at these offsets, such as 7 or 7-12, in partition 0 unless you name another
+    #[arg(long, value_name = "OFFSETS", value_parser = parse_offsets)]
+    offset: Option<Range<u64>>,
+}
+
+impl FilterArgs {
+    fn filter(&self) -> LetterFilter {
+        LetterFilter {
+            reason: self.reason.clone(),
+            destination: self.destination.clone(),
+            partition: self.partition,
+            offsets: self.offset.clone(),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
 pub(super) struct ListArgs {
     #[command(flatten)]
     source: SourceArgs,
-    /// Include the letters that have been replayed
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Include the letters that have been replayed or discarded
     #[arg(long)]
     all: bool,
     /// Print at most this many dead letters, but count them all
@@ -63,39 +98,65 @@ pub(super) struct ShowLetterArgs {
 pub(super) struct ReplayArgs {
     #[command(flatten)]
     source: SourceArgs,
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Send the letters to this topic, whatever routing and admission say
+    #[arg(long, value_name = "STREAM/TOPIC")]
+    to: Option<String>,
     /// Only report where the letters would go; change nothing
     #[arg(long)]
     dry_run: bool,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct DiscardArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
 impl DeadLetterCommand {
     pub(super) fn run(&self) -> Exit {
-        let (args, action) = match *self {
-            Self::List(ListArgs { ref source, all, limit }) => {
-                (source, DeadLetterAction::List { all, limit })
+        match self {
+            Self::List(ListArgs { source, filter, all, limit }) => {
+                source.perform(filter.filter(), DeadLetterAction::List { all: *all, limit: *limit })
             }
-            Self::Show(ShowLetterArgs { ref source, offset, partition }) => {
-                (source, DeadLetterAction::Show { partition, offset })
+            &Self::Show(ShowLetterArgs { ref source, offset, partition }) => source
+                .perform(LetterFilter::default(), DeadLetterAction::Show { partition, offset }),
+            Self::Replay(ReplayArgs { source, filter, to, dry_run }) => {
+                let action = DeadLetterAction::Replay { to: to.as_deref(), dry_run: *dry_run };
+                source.perform(filter.filter(), action)
             }
-            Self::Replay(ReplayArgs { ref source, dry_run }) => {
-                (source, DeadLetterAction::Replay { dry_run })
+            Self::Discard(DiscardArgs { source, filter, yes }) => {
+                let operator = &Terminal { yes: *yes, json: source.json };
+                source.perform(filter.filter(), DeadLetterAction::Discard { operator })
             }
-        };
-        let mut config = match Config::load(&args.config) {
+        }
+    }
+}
+
+impl SourceArgs {
+    fn perform(&self, filter: LetterFilter, action: DeadLetterAction<'_>) -> Exit {
+        let mut config = match Config::load(&self.config) {
             Ok(config) => config,
-            Err(errors) => return report::fail_config(args.json, &errors),
+            Err(errors) => return report::fail_config(self.json, &errors),
         };
         let request = DeadLetterRequest {
-            source: args.source.as_deref(),
-            topic: args.topic.as_deref(),
+            source: self.source.as_deref(),
+            topic: self.topic.as_deref(),
+            filter,
             action,
         };
         match request.perform(&mut config) {
             Ok(DeadLetterOutput { text, json, exit }) => {
-                report::out(&if args.json { report::printable_json(&json) } else { text });
+                report::out(&if self.json { report::printable_json(&json) } else { text });
                 exit
             }
-            Err((exit, message)) => report::fail(args.json, exit, &message),
+            Err((exit, message)) => report::fail(self.json, exit, &message),
         }
     }
 }

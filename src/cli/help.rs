@@ -64,6 +64,20 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     (
+        "dead-letters replay",
+        &[
+            ("Send the letters that the configuration now admits", "dead-letters replay"),
+            (
+                "Send the letters with an invalid topic name to shop/orders",
+                "dead-letters replay --reason invalid_name --to shop/orders",
+            ),
+        ],
+    ),
+    (
+        "dead-letters discard",
+        &[("Give up the letters at the offsets 7 to 12", "dead-letters discard --offset 7-12")],
+    ),
+    (
         "route explain",
         &[
             ("Route a row", r#"route explain shop --table public.events --row '{"id":1}'"#),

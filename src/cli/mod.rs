@@ -154,6 +154,8 @@ mod tests {
             "dead-letters list --config f --all --limit 5 --json",
             "dead-letters show 7 --partition 1 --source s --topic s/t",
             "dead-letters replay --dry-run",
+            "dead-letters replay --to s/t --reason cap --destination s/u",
+            "dead-letters discard --partition 1 --offset 7-12 --yes",
             "state show --config f --json orders",
             "state reset --config f --source orders --yes --json",
             "state reset --config f --source orders --topic s/t --partition 0",

@@ -86,6 +86,7 @@ mod tests {
             ("state reset", ""),
         ];
         let optional = [
+            ("dead-letters discard", ""),
             ("dead-letters list", ""),
             ("dead-letters replay", ""),
             ("dead-letters show", "7"),

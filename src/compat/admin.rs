@@ -259,6 +259,7 @@ impl From<&View> for Overview {
                 subject,
                 findings,
                 ledger: None,
+                dead_letters: None,
                 offsets: None,
                 readiness: None,
                 feeds,

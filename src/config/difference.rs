@@ -2,9 +2,12 @@
 //! sources and clusters are new, changed or removed, and which changed keys need a restart of the
 //! daemon. It does no I/O.
 
+mod side_effects;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use self::side_effects::SideEffect;
 use super::{Config, DeliveryPlan, RoutedPlan, RoutingPlan};
 use crate::batch::{SourceKey, TopicName};
 
@@ -23,6 +26,8 @@ pub(crate) struct ConfigDifference {
     pub clusters: BTreeSet<Arc<str>>,
     /// The changed keys that need a restart of the daemon.
     pub fixed: Vec<String>,
+    /// The consequences for a source's messages that the changed keys do not suggest.
+    pub side_effects: Vec<(SourceKey, SideEffect)>,
 }
 
 impl ConfigDifference {
@@ -64,6 +69,12 @@ impl ConfigDifference {
             }
         }
         difference.clusters.extend(clusters.into_keys().cloned());
+        for before in &old.routed {
+            let source = &before.delivery.key;
+            let after = new.routed.iter().find(|it| it.delivery.key == *source);
+            let effects = side_effects::between(before, after).into_iter();
+            difference.side_effects.extend(effects.map(|effect| (source.clone(), effect)));
+        }
         difference
     }
 }
@@ -150,7 +161,7 @@ mapping = { one = { stream = "r", topic = "one" } }
         }
     }
 
-    fn parse(text: &str, secret: &'static str) -> Config {
+    pub(super) fn parse(text: &str, secret: &'static str) -> Config {
         Config::parse(text, "t.toml", &Fixed(secret)).unwrap_or_else(|errors| panic!("{errors}"))
     }
 

@@ -19,6 +19,7 @@ pub(crate) mod clusters;
 mod commands;
 pub(crate) mod control_file;
 pub(crate) mod cut_over;
+pub(crate) mod dead_letters;
 pub(crate) mod discovery;
 pub(crate) mod group;
 mod hedged_link;
@@ -60,6 +61,7 @@ use std::time::{Duration, Instant};
 
 use self::clusters::Clusters;
 use self::commands::AdminCommands;
+use self::dead_letters::WaitingLetters;
 use self::discovery::Destinations;
 use self::group::{GroupTask, PublishGroup};
 use self::losses::LocalLedgers;
@@ -218,6 +220,7 @@ pub(crate) fn run(
             stopping_sources: Stopping::default(),
             commands: AdminCommands::default(),
             local_ledgers: LocalLedgers::default(),
+            waiting_letters: WaitingLetters::default(),
             requests: Requests::default(),
             oversize_permit: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
@@ -231,9 +234,7 @@ pub(crate) fn run(
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
-        let accept_gap = options.accept_gap;
-        let failed = options.failed;
-        let locked = options.locked;
+        let ControlOptions { accept_gap, failed, locked, .. } = options;
         let start = SourceStartInputs { files, imports, accept_gap, failed, locked };
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
@@ -300,6 +301,7 @@ struct Control {
     stopping_sources: Stopping,
     commands: AdminCommands,
     local_ledgers: LocalLedgers,
+    waiting_letters: WaitingLetters,
     requests: Requests,
     oversize_permit: RefCell<OversizePermit>,
     security: RefCell<SecurityFindings>,
@@ -395,6 +397,7 @@ impl Control {
         if let Some(first) = statuses.first_mut() {
             first.traffic = self.traffic.borrow().clone();
             first.ledgers = self.published_ledgers();
+            first.dead_letters = self.waiting_letters.counts();
         }
         let mut findings = self.own_findings();
         self.group.iter().for_each(|group| group.weigh(self, &statuses, &findings));
@@ -413,6 +416,7 @@ impl Control {
         }
         self.broadcast(|| Input::Drain);
         self.group.iter().for_each(GroupTask::leave);
+        self.waiting_letters.end();
         self.mirrors.borrow().iter().for_each(|source| source.end());
     }
 

@@ -259,6 +259,8 @@ impl Reloader {
 
     async fn apply(&mut self, change: LoadedConfig) -> Option<ReloadReport> {
         let LoadedConfig { config, difference, unmapped } = change;
+        let effects = difference.side_effects.iter();
+        let notes = effects.map(|(source, effect)| format!("{source}: {effect}")).collect();
         let ConfigDifference { added, removed, changed, unchanged, clusters, .. } = difference;
         let stopped = removed.iter().chain(changed.keys()).cloned().collect();
         let started: BTreeSet<_> = added.iter().chain(changed.keys()).cloned().collect();
@@ -275,6 +277,7 @@ impl Reloader {
             unchanged: names(unchanged),
             failed: failed.map(|(source, why)| (source.to_string(), why)).collect(),
             timed_out: names(timed_out),
+            notes,
             ..ReloadReport::default()
         })
     }

@@ -42,6 +42,7 @@ impl SourceStartInputs {
     /// of the daemon with `config` would place them, and the others stay where they are.
     pub fn apply(&self, control: &Rc<Control>, config: &Config, workers: &mut Workers) {
         let placement = Placement::of(config, control.shards.count());
+        control.waiting_letters.follow(control, config);
         // A local source may have the key of one that was shared before a reload.
         control.group.iter().for_each(|group| group.send_lease(control));
         for (plan, first_topic) in config.mirrors.iter().zip(first_topics(config)) {

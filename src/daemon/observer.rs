@@ -141,6 +141,9 @@ impl ReloadObserver for Observer {
                 );
             }
         }
+        for note in &report.notes {
+            tracing::warn!(target: LOG_TARGET, "{note}");
+        }
         let report = ReloadReport { finished_at: wall().to_string(), ..report };
         self.cache.overview().info.reloads.finish(report);
     }

@@ -17,7 +17,7 @@ use crate::batch::TopicName;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::fanout_ensure::*;
-use crate::config::{Durability, TopicDefaults};
+use crate::config::{DeliveryPlan, Durability, TopicDefaults};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo, TopicOption};
 use crate::time::Millis;
@@ -92,8 +92,26 @@ impl Ensure {
         self.request_with(now, spec, None)
     }
 
-    /// The same with an option that [`TopicDefaults`] lacks.
-    pub(crate) fn request_with(
+    /// The same for a topic of this source. Its dead-letter topic gets no retention, not even the
+    /// server's default, because a letter is often the only copy of its message.
+    pub(crate) fn request_for(
+        &mut self,
+        now: Millis,
+        spec: &TopicSpec<'_>,
+        plan: &DeliveryPlan,
+    ) -> Request {
+        if plan.routing.admission.dead_letter.as_ref() != Some(spec.topic) {
+            return self.request_with(now, spec, plan.segment_size);
+        }
+        let defaults = &TopicDefaults {
+            message_expiry: Some(u64::MAX),
+            max_topic_size: Some(u64::MAX),
+            ..spec.defaults.clone()
+        };
+        self.request_with(now, &TopicSpec { defaults, ..*spec }, plan.segment_size)
+    }
+
+    fn request_with(
         &mut self,
         now: Millis,
         spec: &TopicSpec<'_>,

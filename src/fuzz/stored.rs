@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::{first_source, routing_source, texts};
 use crate::config::{RoutedPlan, describe};
+use crate::control::dead_letters::progress;
 use crate::coordination::record::of_entry;
 use crate::coordination::values::MemberInfo;
 use crate::coordination::{Header, Key, Record, Unit};
@@ -15,7 +16,6 @@ use crate::fanout::admission::judge;
 use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::encode_header;
-use crate::ops::dead_letters::progress;
 use crate::ops::message_output::readable_lines;
 use crate::statefile::format;
 use crate::status::group::{GroupStatus, MemberStatus, Owned};

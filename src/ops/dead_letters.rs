@@ -1,31 +1,40 @@
-//! `tidegate dead-letters`: lists, shows and replays the messages in a source's dead-letter topic.
+//! `tidegate dead-letters`: lists, shows, replays and discards the messages in a source's
+//! dead-letter topic.
 //!
 //! The commands talk only to the destination cluster, so they work with or without a daemon.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
 
+mod destination;
+mod discard;
+mod filter;
 mod order;
-pub(crate) mod progress;
 mod reader;
 mod replay;
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-use self::progress::Progress;
-use self::reader::LetterReader;
+pub(crate) use self::filter::{LetterFilter, parse_offsets};
+use self::reader::{LetterReader, StoredLetter};
 use super::clusters::with_cluster;
 use super::exit::{CommandFailure, Exit};
 use super::message_output::{MessageContent, header_json, readable_lines};
-use super::{catalog, route_mapping, text};
+use super::operator::Operator;
+use super::{catalog, route_mapping, statedir, text};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
-use crate::batch::TopicName;
+use crate::batch::{TopicName, shown_topic};
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, DeliveryPlan};
+use crate::control::dead_letters::letter_writers;
+use crate::control::dead_letters::progress::{Progress, ProgressFile};
 use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::user_headers;
 use crate::iggy_wire::header_value::HeaderValue;
+use crate::status::advice::{AdviceNames, Advisor, shell_word};
+use crate::status::dead_letters::FORGET_EXPIRED;
 use crate::status::outcomes::printable;
 use crate::time::UnixMicros;
 
@@ -35,18 +44,20 @@ pub(crate) struct DeadLetterRequest<'a> {
     pub source: Option<&'a str>,
     /// `STREAM/TOPIC`, in place of the source's configured dead-letter topic.
     pub topic: Option<&'a str>,
-    pub action: DeadLetterAction,
+    pub filter: LetterFilter,
+    pub action: DeadLetterAction<'a>,
 }
 
 /// The fields are the flags of the subcommands of `tidegate dead-letters`.
 #[derive(Clone, Copy)]
-pub(crate) enum DeadLetterAction {
+pub(crate) enum DeadLetterAction<'a> {
     List { all: bool, limit: usize },
     Show { partition: u32, offset: u64 },
-    Replay { dry_run: bool },
+    Replay { to: Option<&'a str>, dry_run: bool },
+    Discard { operator: &'a dyn Operator },
 }
 
-/// A source and its dead-letter topic.
+/// A source, its dead-letter topic, and the letters there that the command is about.
 struct DeadLetterTopic {
     source: Arc<str>,
     cluster: Arc<ClusterPlan>,
@@ -56,7 +67,12 @@ struct DeadLetterTopic {
     is_routed_mirror: bool,
     /// Other sources write to the same topic.
     is_shared: bool,
+    /// `--topic` has named it.
+    is_named: bool,
+    filter: LetterFilter,
     state_dir: PathBuf,
+    file: ProgressFile,
+    advisor: Advisor,
 }
 
 /// A result as text and as JSON.
@@ -69,6 +85,12 @@ pub(crate) struct DeadLetterOutput {
 impl DeadLetterRequest<'_> {
     pub fn perform(&self, config: &mut Config) -> Result<DeadLetterOutput, CommandFailure> {
         let mut target = DeadLetterTopic::find(config, self).map_err(|why| (Exit::Usage, why))?;
+        let to = match self.action {
+            DeadLetterAction::Replay { to: Some(to), .. } => {
+                Some(destination::check(config, &target, to).map_err(|why| (Exit::Usage, why))?)
+            }
+            _ => None,
+        };
         let routed = config.routed.iter_mut().find(|it| it.delivery.key == target.source);
         if let (DeadLetterAction::Replay { .. }, Some(routed)) = (self.action, routed) {
             route_mapping::fetch(routed).map_err(|finding| (Exit::Peer, finding.text()))?;
@@ -76,20 +98,20 @@ impl DeadLetterRequest<'_> {
         }
         let scope = catalog::scope_of_topic(&target.topic.to_string());
         let done = with_cluster(config, &target.cluster, scope, async |cluster| {
-            self.ask(cluster, &target, self.topic.is_some()).await
+            self.ask(cluster, &target, to.as_ref()).await
         });
         done.map_err(peer)?
     }
 
-    /// A configured topic may not exist yet, but one that `is_named` by `--topic` must.
+    /// A configured topic may not exist yet, but one that `--topic` names must.
     async fn ask(
         &self,
         cluster: &AdminClient,
         target: &DeadLetterTopic,
-        is_named: bool,
+        to: Option<&TopicName>,
     ) -> Result<DeadLetterOutput, CommandFailure> {
         let topic = &target.topic;
-        if is_named {
+        if target.is_named {
             catalog::find_topic(cluster, &topic.to_string()).await?;
         }
         match self.action {
@@ -97,13 +119,20 @@ impl DeadLetterRequest<'_> {
             DeadLetterAction::Show { partition, offset } => {
                 show(cluster, target, partition, offset).await
             }
-            DeadLetterAction::Replay { dry_run } => replay::run(cluster, target, dry_run).await,
+            DeadLetterAction::Replay { dry_run, .. } => {
+                replay::run(cluster, target, to, dry_run).await
+            }
+            DeadLetterAction::Discard { operator } => discard::run(cluster, target, operator).await,
         }
     }
 }
 
 fn peer(error: AdminError) -> CommandFailure {
     (Exit::Peer, error.to_string())
+}
+
+fn state(why: String) -> CommandFailure {
+    (Exit::State, why)
 }
 
 impl DeadLetterTopic {
@@ -136,9 +165,10 @@ impl DeadLetterTopic {
                 format!("source {key:?} has no dead_letter; name its former topic with --topic")
             })?,
         };
-        let mut others = all.iter().filter(|it| it.0 != *key && it.1.key == cluster.key);
         Ok(DeadLetterTopic {
-            is_shared: others.any(|it| it.2.as_ref() == Some(&topic)),
+            is_shared: letter_writers(config, cluster, &topic).iter().any(|it| it != key),
+            is_named: args.topic.is_some(),
+            filter: args.filter.clone(),
             is_routed_mirror: config
                 .routed
                 .iter()
@@ -148,15 +178,57 @@ impl DeadLetterTopic {
             topic,
             plan: plan.cloned(),
             state_dir: config.daemon.state_dir.clone(),
+            file: ProgressFile::new(&config.daemon.state_dir, key),
+            advisor: Advisor::new(config),
         })
     }
 
-    /// Whether the letter names another source as its writer.
-    fn is_foreign(&self, message: &MessageView<'_>) -> bool {
+    /// Whether the filter takes the letter, and it names no other source as its writer.
+    fn takes(&self, stored: &StoredLetter) -> bool {
+        let message = stored.message();
         let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
-        let source = letter.source().or_else(|| header(message, "tidegate.source"));
-        source.is_some_and(|it| *it != *self.source)
+        let source = letter.source().or_else(|| header(&message, "tidegate.source"));
+        source.is_none_or(|it| *it == *self.source) && self.filter.takes(stored)
     }
+
+    /// Keeps other commands that settle letters of the source out, until the result is closed.
+    fn lock(&self) -> Result<File, CommandFailure> {
+        statedir::check_directory(&self.state_dir).map_err(|why| state(why.to_string()))?;
+        self.file.lock().map_err(state)
+    }
+
+    /// Completes advice whose command is about this topic, and gives it these further `flags`.
+    fn advise(&self, template: &str, flags: &str) -> String {
+        let topic =
+            self.is_named.then(|| format!(" --topic {}", shell_word(&self.topic.to_string())));
+        let arguments = format!("<source>{}{flags}", topic.unwrap_or_default());
+        self.advisor.fill(&template.replace("<source>", &arguments), &AdviceNames::of(&self.source))
+    }
+
+    /// A further line for the result, if retention has removed letters that were not settled.
+    fn expiry_note(&self, expired: u64) -> String {
+        if expired == 0 {
+            return String::new();
+        }
+        // Nothing tells whose letters they were.
+        let bound = if self.is_shared { "up to " } else { "" };
+        format!(
+            "\n{}: {bound}{expired} dead letters expired in {} before they were replayed or \
+             discarded; {}",
+            self.source,
+            self.topic,
+            self.advise(FORGET_EXPIRED, "")
+        )
+    }
+}
+
+fn stored_reason<'a>(message: &MessageView<'a>) -> Option<&'a str> {
+    let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
+    letter.reason().or_else(|| header(message, "tidegate.reason"))
+}
+
+fn meant_destination(message: &MessageView<'_>) -> Option<String> {
+    Some(DeadLetterMessage::parse(message.payload, message.user_headers).meant()?.to_string())
 }
 
 fn header<'a>(message: &MessageView<'a>, key: &str) -> Option<&'a str> {
@@ -172,7 +244,7 @@ fn summary(partition: u32, message: &MessageView<'_>) -> Value {
             .map(|key| header(message, &format!("tidegate.{key}")));
         Some(format!("offset {} of {}/{} partition {}", offset?, stream?, topic?, partition?))
     };
-    let reason = letter.reason().or_else(|| header(message, "tidegate.reason"));
+    let reason = stored_reason(message);
     json!({
         "partition": partition,
         "offset": message.offset,
@@ -180,7 +252,7 @@ fn summary(partition: u32, message: &MessageView<'_>) -> Value {
         "time": UnixMicros(message.origin_timestamp).to_string(),
         "reason": reason,
         "explanation": reason.and_then(explain_reason),
-        "destination": letter.meant().map(|it| it.to_string()),
+        "destination": meant_destination(message),
         "origin": letter.header("tidegate_row").map(str::to_owned).or_else(of_mirror),
         "bytes": message.payload.len(),
     })
@@ -214,6 +286,11 @@ fn reason_text(code: &str) -> String {
 fn field_text(summary: &Value, key: &str) -> String {
     match &summary[key] {
         Value::String(code) if key == "reason" => reason_text(code),
+        Value::String(name) if key == "destination" => {
+            let (stream, topic) = name.split_once('/').unwrap_or_default();
+            printable(&shown_topic(stream, topic))
+        }
+        _ if key == "replayed" && summary["discarded"] == true => "discarded".to_owned(),
         value => cell(value),
     }
 }
@@ -232,7 +309,7 @@ async fn list(
     all: bool,
     limit: usize,
 ) -> Result<DeadLetterOutput, CommandFailure> {
-    let mut progress = Progress::read(target)?;
+    let mut progress = target.file.read().map_err(state)?;
     let mut reader =
         LetterReader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
     let mut letters = Vec::new();
@@ -240,14 +317,17 @@ async fn list(
     let nothing = Progress::default();
     let skipped = if all { &nothing } else { &progress };
     while let Some(stored) = reader.next(cluster, skipped).await.map_err(peer)? {
-        let message = stored.message();
-        if target.is_foreign(&message) {
+        if !target.takes(&stored) {
             continue;
         }
         count += 1;
         if letters.len() < limit {
+            let message = stored.message();
             let mut letter = summary(stored.partition, &message);
-            letter["replayed"] = progress.has(stored.partition, message.offset).into();
+            let is_settled = progress.settled(stored.partition).contains(message.offset);
+            let is_discarded = progress.is_discarded(stored.partition, message.offset);
+            letter["replayed"] = (is_settled && !is_discarded).into();
+            letter["discarded"] = is_discarded.into();
             letters.push(letter);
         }
     }
@@ -260,8 +340,12 @@ async fn list(
     let shown = rows.len();
     let which = if all { "" } else { " to replay" };
     text += &format!("{source}: {count} dead letters{which} in {topic}, {shown} shown");
-    let topic = topic.to_string();
-    let json = json!({"source": &**source, "topic": topic, "count": count, "letters": letters});
+    let expired = reader.count_expired(&progress, &target.filter);
+    text += &target.expiry_note(expired);
+    let json = json!({
+        "source": &**source, "topic": topic.to_string(),
+        "count": count, "expired": expired, "letters": letters,
+    });
     Ok(DeadLetterOutput { text, json, exit: Exit::Ok })
 }
 

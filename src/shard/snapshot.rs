@@ -23,6 +23,7 @@ use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{Advice, AdviceNames, Advisor, has_step};
 use crate::status::bottleneck::Bottleneck;
+use crate::status::dead_letters::LetterCount;
 use crate::status::failover::FailoverLoss;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::losses::LossLedger;
@@ -70,6 +71,8 @@ pub(crate) struct ShardStatus {
     pub traffic: TrafficByCluster,
     /// The unacknowledged losses of every source, which are added in the same way.
     pub ledgers: BTreeMap<SourceKey, LossLedger>,
+    /// The counts of the sources that have a dead-letter topic, which are added in the same way.
+    pub dead_letters: BTreeMap<SourceKey, LetterCount>,
     /// The clusters that have several nodes, by key. They are added in the same way.
     pub nodes: BTreeMap<Arc<str>, ClusterNodes>,
 }
@@ -92,6 +95,7 @@ impl ShardStatus {
             bottlenecks: Vec::new(),
             traffic: TrafficByCluster::new(),
             ledgers: BTreeMap::new(),
+            dead_letters: BTreeMap::new(),
             nodes: BTreeMap::new(),
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::dead_letters::LetterCount;
 use super::failover::{FailoverLoss, LossReport, micros};
 use super::group::{GroupStatus, MemberStatus};
 use super::{Status, reason};
@@ -51,6 +52,9 @@ pub(crate) struct MemberPart {
     pub lag_as_of: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover_loss: Option<FailoverLoss>,
+    /// By the member's own record of replays, whether or not it runs the source.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<LetterCount>,
     /// The feeds that `status` lacks, and those of them that are behind or do not run.
     pub omitted: usize,
     pub omitted_behind: usize,

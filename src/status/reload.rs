@@ -28,6 +28,8 @@ pub(crate) struct ReloadReport {
     pub failed: BTreeMap<String, String>,
     /// The removed or restarted sources that were stopped at `drain_timeout`.
     pub timed_out: Vec<String>,
+    /// The consequences for messages that the changed keys do not suggest, each with its source.
+    pub notes: Vec<String>,
 }
 
 impl ReloadReport {

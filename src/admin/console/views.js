@@ -84,6 +84,22 @@ function outcomesOf({ key, capture, routed }) {
   return outcomes.filter((it) => it.outcome !== "lost").map((it) => ({ ...it, source: key }));
 }
 
+/** The counts of the sources whose dead letters wait, have expired, or cannot be counted. */
+function deadLettersOf(sources) {
+  const counts = sources.filter((it) => it.dead_letters).map((it) => ({ ...it.dead_letters, source: it.key }));
+  return counts.filter((it) => it.waiting > 0 || it.expired > 0 || it.error);
+}
+
+function deadLetters(it) {
+  const waiting = `${it.exact ? "" : "about "}${count(it.waiting)} waiting`;
+  return html("article", { class: it.expired > 0 ? "bad" : "warn" },
+    html("p", {},
+      html("strong", {}, it.source), " dead letters in ", name(it.topic), " ", badge("warn", waiting),
+      it.expired > 0 && [" ", badge("bad", `${count(it.expired)} expired`)]),
+    it.error && html("p", {}, "They cannot be counted: ", prose(it.error)),
+    whatToDo(it));
+}
+
 export function findings(status) {
   const { error, finished_at } = status.daemon.last_reload ?? {};
   const refused = {
@@ -92,7 +108,8 @@ export function findings(status) {
   };
   const all = [...(error ? [refused] : []), ...findingsOf(status.sources)];
   const [losses, outcomes] = [status.sources.flatMap(lossesOf), status.sources.flatMap(outcomesOf)];
-  const total = losses.length + all.length + outcomes.length;
+  const letters = deadLettersOf(status.sources);
+  const total = losses.length + all.length + letters.length + outcomes.length;
   if (total === 0) return muted("None.");
   const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
   const item = (it) => html("article", { class: toneOf(it.status) },
@@ -111,7 +128,7 @@ export function findings(status) {
     html("p", {}, name(prose(it.last_cause))),
     whatToDo(it));
   // A loss comes first, because it cannot be undone and does not go away by itself.
-  const shown = [[losses, outcome], [all, item], [outcomes, outcome]]
+  const shown = [[losses, outcome], [all, item], [letters, deadLetters], [outcomes, outcome]]
     .flatMap(([list, show]) => list.slice(0, MAX_FINDINGS).map(show));
   const rest = total - shown.length;
   return [shown, rest > 0 && muted(`${rest} more are in /status.`)];

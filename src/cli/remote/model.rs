@@ -151,6 +151,7 @@ pub(super) struct Source {
     pub findings: Vec<Finding>,
     /// The unacknowledged losses, oldest first. An older daemon lists them only as outcomes.
     pub losses: Option<Vec<Outcome>>,
+    pub dead_letters: DeadLetters,
     pub feeds: Vec<Feed>,
     pub capture: Option<Routed>,
     pub routed: Option<Routed>,
@@ -298,6 +299,18 @@ pub(super) struct Outcome {
     pub last_at: Text,
     pub last_cause: Text,
     pub advice: Text,
+    pub remedies: Vec<Text>,
+}
+
+/// The letters that are neither replayed nor discarded.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DeadLetters {
+    pub topic: Text,
+    pub waiting: u64,
+    pub expired: u64,
+    pub exact: bool,
+    pub error: Option<Text>,
     pub remedies: Vec<Text>,
 }
 

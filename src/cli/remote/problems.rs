@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::model::{Condition, Outcome, Report, Source, Text};
+use super::model::{Condition, DeadLetters, Outcome, Report, Source, Text};
 use super::tables::span;
 use crate::cli::report::without_default_config;
 use crate::status::Status;
@@ -172,7 +172,22 @@ pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<ShownProblem> {
     let others = source.routed().into_iter().flat_map(|routed| &routed.outcomes);
     let others = others.filter(|it| source.losses.is_none() || *it.name != *"lost");
     all.extend(others.map(|it| problem(&it.name, it)));
+    all.extend(dead_letters(source));
     all
+}
+
+fn dead_letters(source: &Source) -> Option<ShownProblem> {
+    let DeadLetters { topic, waiting, expired, exact, error, .. } = &source.dead_letters;
+    if *waiting == 0 && *expired == 0 && error.is_none() {
+        return None;
+    }
+    let about = if *exact { "" } else { "about " };
+    let letters = if *waiting == 1 { "letter waits" } else { "letters wait" };
+    let mut title = format!("{}: {about}{waiting} dead {letters} in {topic}", source.key);
+    title.extend((*expired > 0).then(|| format!(", and {expired} expired while they waited")));
+    let seen = error.as_ref().map(|why| format!("they cannot be counted: {why}"));
+    let remedies = remedies(&source.dead_letters.remedies, &Text::default());
+    Some(ShownProblem { title, seen: seen.unwrap_or_default(), remedies, ..Default::default() })
 }
 
 /// An older daemon has only `advice`.

@@ -95,7 +95,8 @@ fn text(outcome: &ReloadReport) -> String {
     let timed_out = outcome.timed_out.iter().map(|source| {
         format!("{source} was stopped at drain_timeout; it starts again as it does after a kill")
     });
-    lists.chain(failed).chain(timed_out).collect::<Vec<_>>().join("\n")
+    let notes = outcome.notes.iter().map(|note| format!("note: {note}"));
+    lists.chain(failed).chain(timed_out).chain(notes).collect::<Vec<_>>().join("\n")
 }
 
 /// The text with every line made safe for a terminal.

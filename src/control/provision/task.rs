@@ -788,6 +788,7 @@ pub(crate) async fn await_logouts(control: &Control) {
     let deadline = control.clock.now().mono + LOGOUT_GRACE;
     let is_pending = || {
         control.clusters.have_tasks()
+            || control.waiting_letters.have_tasks()
             || control.mirrors.borrow().iter().any(|source| source.has_sessions())
     };
     while is_pending() && control.clock.now().mono < deadline {

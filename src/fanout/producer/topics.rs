@@ -205,7 +205,7 @@ impl TopicLookups {
         let entry = cx.destinations.at_mut(dest);
         entry.breaker.begin_request(now);
         let topic_spec = self.topic_spec(&entry.topic);
-        let request = entry.ensure.request_with(now, &topic_spec, self.plan.segment_size);
+        let request = entry.ensure.request_for(now, &topic_spec, &self.plan);
         Some(ProducerRequest { token: Token::Ensure(dest), request, suspect: entry.is_suspect() })
     }
 

@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use super::filter::LetterFilter;
 use super::order::{PendingUpstreamOffsets, ReadOrder};
-use super::progress::{Progress, digest};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
+use crate::control::dead_letters::progress::{Progress, is_replaced};
 use crate::iggy_wire::{MessageView, Record};
 
 /// The messages of one poll.
@@ -56,13 +57,15 @@ pub(super) struct LetterReader {
 
 struct PartitionReader {
     partition: u32,
+    /// Retention has removed the offsets below.
+    start: u64,
     /// The offsets that have not been polled yet.
     unread: Range<u64>,
     polled: VecDeque<StoredLetter>,
 }
 
 impl LetterReader {
-    /// Also removes from `progress` the partitions that no longer hold the replayed letters.
+    /// Also removes from `progress` the partitions that no longer hold the settled letters.
     pub async fn open(
         cluster: &AdminClient,
         topic: &TopicName,
@@ -76,16 +79,12 @@ impl LetterReader {
         for partition in 0..partitions {
             let log = cluster.partition_created_at(topic, partition, created_at).await?;
             let end = log.log_end().await?;
-            if let Some((offset, known)) = progress.last(partition) {
-                // A purge uses the offsets again. Retention only removes the letter.
-                let records = log.read_from(offset, 1).await?;
-                let found =
-                    records.iter().flat_map(Record::messages).find(|it| it.offset == offset);
-                if end <= offset || found.is_some_and(|it| digest(&it) != known) {
-                    progress.forget(partition);
-                }
+            if is_replaced(&log, end, progress.last(partition)).await? {
+                progress.forget(partition);
             }
-            readers.push(PartitionReader { partition, unread: 0..end, polled: VecDeque::new() });
+            let start = log.log_start().await?;
+            let polled = VecDeque::new();
+            readers.push(PartitionReader { partition, start, unread: start..end, polled });
         }
         Ok(LetterReader {
             topic: topic.clone(),
@@ -95,13 +94,28 @@ impl LetterReader {
         })
     }
 
+    /// The partitions and offsets that retention has removed before they were settled.
+    pub fn expired(&self, progress: &Progress, filter: &LetterFilter) -> Vec<(u32, Range<u64>)> {
+        let mut expired = Vec::new();
+        for &PartitionReader { partition, start, .. } in &self.partitions {
+            let runs =
+                progress.settled(partition).lacking(filter.takes_expired(partition, 0..start));
+            expired.extend(runs.into_iter().map(|run| (partition, run)));
+        }
+        expired
+    }
+
+    pub fn count_expired(&self, progress: &Progress, filter: &LetterFilter) -> u64 {
+        self.expired(progress, filter).iter().map(|(_, run)| run.end - run.start).sum()
+    }
+
     /// Reads the topic once in advance for the upstream offsets of a routed mirror's letters, so
     /// that [`LetterReader::next`] can keep their order. Only the wanted letters count.
     pub async fn index_upstream_offsets(
         &mut self,
         cluster: &AdminClient,
         skipped: &Progress,
-        is_wanted: impl Fn(&MessageView<'_>) -> bool,
+        is_wanted: impl Fn(&StoredLetter) -> bool,
     ) -> Result<(), AdminError> {
         if self.partitions.len() < 2 {
             return Ok(());
@@ -111,7 +125,7 @@ impl LetterReader {
             while !self.partitions[index].unread.is_empty() {
                 self.poll(cluster, skipped, index, POLL_COUNT).await?;
                 let letters = self.partitions[index].polled.drain(..);
-                for letter in letters.filter(|letter| is_wanted(&letter.message())) {
+                for letter in letters.filter(&is_wanted) {
                     self.pending_upstream_offsets.insert(&letter.message());
                 }
             }
@@ -149,8 +163,9 @@ impl LetterReader {
         index: usize,
         count: u32,
     ) -> Result<(), AdminError> {
-        let PartitionReader { partition, unread, polled } = &mut self.partitions[index];
-        unread.start = skipped.first_lacking(*partition, unread.start);
+        let PartitionReader { partition, unread, polled, .. } = &mut self.partitions[index];
+        let skipped = skipped.settled(*partition);
+        unread.start = skipped.first_lacking(unread.start);
         if unread.start >= unread.end {
             return Ok(());
         }
@@ -159,7 +174,7 @@ impl LetterReader {
         let records = log.read_from(unread.start, count).await?;
         unread.start = records.last().map_or(unread.end, Record::next_offset);
         let messages = records.iter().flat_map(Record::messages);
-        let new = messages.filter(|message| !skipped.has(*partition, message.offset));
+        let new = messages.filter(|message| !skipped.contains(message.offset));
         polled.extend(new.map(|message| StoredLetter::new(*partition, &message)));
         Ok(())
     }

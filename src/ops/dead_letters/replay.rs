@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::progress::{self, Progress, Sending, SentLetters, digest};
 use super::reader::{LetterReader, POLL_COUNT, StoredLetter};
-use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text};
+use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text, state};
 use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
+use crate::control::dead_letters::progress::{Progress, Sending, SentLetters, digest};
 use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer, RestoredMessage};
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
@@ -25,6 +25,7 @@ use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
+use crate::status::dead_letters::{DISCARD, REPLAY, REPLAY_TO};
 use crate::time::Millis;
 
 /// Letters are collected up to this size, or [`POLL_COUNT`] of them, before they are sent.
@@ -72,6 +73,8 @@ struct LetterReplay<'r> {
     target: &'r DeadLetterTopic,
     plan: &'r DeliveryPlan,
     is_dry: bool,
+    /// The topic of `--to`.
+    to: Option<&'r TopicName>,
     progress: Progress,
     /// The destinations so far, each with the reason why it takes no letters, if there is one.
     topics: BTreeMap<TopicName, Result<TopicFacts, String>>,
@@ -82,18 +85,21 @@ struct LetterReplay<'r> {
     sent: BTreeMap<String, u64>,
     /// The letters that stay, by reason.
     kept: BTreeMap<String, u64>,
+    /// The letters that retention has removed.
+    expired: u64,
 }
 
 pub(super) async fn run(
     cluster: &AdminClient,
     target: &DeadLetterTopic,
+    to: Option<&TopicName>,
     is_dry: bool,
 ) -> Result<DeadLetterOutput, CommandFailure> {
     let Some(plan) = target.plan.as_ref() else {
         let why = "is an exactly-once mirror, which a further message in its copy would stop";
         return Err((Exit::Usage, format!("source {:?} {why}; use list and show", target.source)));
     };
-    let _lock = (!is_dry).then(|| progress::lock(target)).transpose()?;
+    let _lock = (!is_dry).then(|| target.lock()).transpose()?;
     // A dry run takes no lock, so it would not notice that the progress cannot be saved.
     let writable = crate::ops::statedir::probe_writable(&target.state_dir);
     writable.map_err(|error| (Exit::State, error.to_string()))?;
@@ -102,13 +108,15 @@ pub(super) async fn run(
         target,
         plan,
         is_dry,
-        progress: Progress::read(target)?,
+        to,
+        progress: target.file.read().map_err(state)?,
         topics: BTreeMap::new(),
-        restorer: LetterRestorer::new(plan).with_destination(None),
+        restorer: LetterRestorer::new(plan).with_destination(to.cloned()),
         collected: CollectedMessages::default(),
         replayed_letters: 0,
         sent: BTreeMap::new(),
         kept: BTreeMap::new(),
+        expired: 0,
     };
     replay.all().await.map_err(|(exit, why)| {
         let sent = replay.replayed_letters;
@@ -126,13 +134,14 @@ impl LetterReplay<'_> {
         }
         let reader = LetterReader::open(self.cluster, &self.target.topic, &mut self.progress);
         let mut reader = reader.await.map_err(peer)?;
-        let is_own = |message: &MessageView<'_>| !self.target.is_foreign(message);
+        self.expired = reader.count_expired(&self.progress, &self.target.filter);
+        let is_wanted = |letter: &StoredLetter| self.target.takes(letter);
         if self.target.is_routed_mirror {
-            let indexed = reader.index_upstream_offsets(self.cluster, &self.progress, is_own);
+            let indexed = reader.index_upstream_offsets(self.cluster, &self.progress, is_wanted);
             indexed.await.map_err(peer)?;
         }
         while let Some(letter) = reader.next(self.cluster, &self.progress).await.map_err(peer)? {
-            if !self.target.is_foreign(&letter.message())
+            if self.target.takes(&letter)
                 && let Err(reason) = self.collect(&letter).await?
             {
                 *self.kept.entry(reason).or_default() += 1;
@@ -143,7 +152,11 @@ impl LetterReplay<'_> {
             }
         }
         self.send_collected().await?;
-        if self.is_dry { Ok(()) } else { self.progress.save(self.target) }
+        if self.is_dry { Ok(()) } else { self.save() }
+    }
+
+    fn save(&mut self) -> Result<(), CommandFailure> {
+        self.target.file.save(&mut self.progress).map_err(state)
     }
 
     /// Whether the destination has the batch of a replay that was interrupted.
@@ -181,7 +194,7 @@ impl LetterReplay<'_> {
         let message = stored.message();
         let MessageView { offset, id, origin_timestamp, .. } = message;
         let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
-        if letter.source().is_none() && self.target.is_shared {
+        if letter.source().is_none() && self.target.is_shared && self.to.is_none() {
             return Ok(Err("unknown_source".to_owned()));
         }
         let restored = match self.restorer.restore(&letter, id, origin_timestamp) {
@@ -248,7 +261,7 @@ impl LetterReplay<'_> {
             let is_full =
                 self.topics.len() >= self.plan.routing.admission.max_destinations as usize;
             let is_new = || !self.plan.literals().contains(&to);
-            if is_full || (letter.exceeds_cap(self.plan) && is_new()) {
+            if self.to.is_none() && (is_full || letter.exceeds_cap(self.plan) && is_new()) {
                 return Ok(Err(Reason::Cap.as_str().to_owned()));
             }
             let facts = self.look_up(&to).await?;
@@ -258,6 +271,8 @@ impl LetterReplay<'_> {
             // Letters without a key keep their order, because they share a partition.
             match request.resolve_partition(facts.partitions, 0) {
                 partition if partition < facts.partitions => Ok((to.clone(), partition)),
+                // The id was meant for another topic.
+                id if self.to.is_some() => Ok((to.clone(), id % facts.partitions.max(1))),
                 _ => Err(Reason::PartitionIdOutOfRange.as_str().to_owned()),
             }
         }))
@@ -292,7 +307,7 @@ impl LetterReplay<'_> {
                         auto_create: true,
                         catalogue: catalogue.as_ref(),
                     };
-                    let request = ensure.request_with(Millis(0), &recipe, plan.segment_size);
+                    let request = ensure.request_for(Millis(0), &recipe, plan);
                     let reply = or_refusal(self.cluster.ask(request).await).map_err(peer)?;
                     let reply = reply.map_err(|error| crate::fanout::Failure::Refused(error.code));
                     match ensure.answer(Millis(0), &recipe, reply) {
@@ -340,12 +355,24 @@ impl LetterReplay<'_> {
             others,
         };
         self.progress.sending = Some(sending.clone());
-        self.progress.save(self.target)?;
+        self.save()?;
         let sent = log.send(record).await;
         sent.map_err(|why| (Exit::Peer, format!("sending to {to}: {why}")))?;
         self.progress.sending = None;
         self.progress.add(sending);
         Ok(())
+    }
+
+    /// The ways to settle the letters that stay.
+    fn remedies(&self) -> Vec<String> {
+        let templates: &[&str] = match self.to {
+            _ if self.kept.is_empty() => &[],
+            // Another topic would get no payload or readable message either.
+            Some(_) => &[REPLAY, DISCARD],
+            None => &[REPLAY, REPLAY_TO, DISCARD],
+        };
+        let flags = self.target.filter.flags();
+        templates.iter().map(|template| self.target.advise(template, &flags)).collect()
     }
 
     fn output(&self) -> DeadLetterOutput {
@@ -363,11 +390,20 @@ impl LetterReplay<'_> {
             let rows: Vec<Vec<String>> = counts.iter().map(row).collect();
             text.extend((!rows.is_empty()).then(|| text::table(&head, &rows) + "\n"));
         }
-        text +=
-            &format!("{source}: {sent} dead letters {verb} replayed, and {kept} {stay} in {topic}");
+        let chosen = if self.target.filter.is_set() { " of the chosen ones" } else { "" };
+        text += &format!(
+            "{source}: {sent} dead letters {verb} replayed, and {kept}{chosen} {stay} in {topic}"
+        );
+        let remedies = self.remedies();
+        if !remedies.is_empty() {
+            text += "\nFor those that stay, do one of these:";
+            text.extend(remedies.iter().map(|remedy| format!("\n  - {remedy}")));
+        }
+        text += &self.target.expiry_note(self.expired);
         let json = json!({
             "source": &**source, "topic": topic.to_string(), "dry_run": is_dry,
             "replayed": sent, "kept": kept, "destinations": self.sent, "reasons": self.kept,
+            "expired": self.expired, "remedies": remedies,
         });
         DeadLetterOutput { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } }
     }

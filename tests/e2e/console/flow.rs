@@ -113,6 +113,25 @@ pub fn puts_an_unacknowledged_loss_first(browser: &Browser) {
     assert_eq!(shown, json!(["gap", "diverged", "Unacknowledged loss"]));
 }
 
+pub fn shows_waiting_dead_letters(browser: &Browser) {
+    let shown = browser.eval(
+        r#"(async () => {
+            const { findings } = await import(new URL("console/views.js", location));
+            const now = "2030-01-01T00:00:00Z";
+            const source = (key, waiting) => ({
+                key, status: "Running", reason: "", since: now, findings: [], feeds: [],
+                dead_letters: { topic: "s/dead", waiting, expired: 0, exact: true, remedies: [] },
+            });
+            const sources = [source("shop", 137), source("settled", 0)];
+            const [articles] = findings({ daemon: { now }, sources });
+            return articles.map((it) => it.textContent);
+        })()"#,
+    );
+    let [text] = &shown.as_array().unwrap()[..] else { panic!("{shown}") };
+    let words = ["shop", "s/dead", "137 waiting"];
+    assert!(words.iter().all(|it| text.to_string().contains(it)), "{text}");
+}
+
 pub fn lists_remedies_one_by_one(browser: &Browser) {
     let shown = browser.eval(
         r#"(async () => {

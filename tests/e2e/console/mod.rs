@@ -44,6 +44,7 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     flow::lists_remedies_one_by_one(&browser);
     flow::claims_no_zero_loss_if_the_lag_may_miss_messages(&browser);
     flow::puts_an_unacknowledged_loss_first(&browser);
+    flow::shows_waiting_dead_letters(&browser);
     shows_partitions(&browser);
     keeps_history_and_lag_by_topic(&browser);
     refreshes_without_disturbing(&browser);

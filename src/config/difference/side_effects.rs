@@ -1,0 +1,136 @@
+//! Finds what else a reload changes when it gives a source a dead-letter topic, or takes one away.
+//! `on_admission_failure` reads like a policy for refused messages, but also decides which
+//! messages are refused.
+
+use std::fmt;
+
+use crate::batch::TopicName;
+use crate::config::{AdmissionPlan, KeyEncoding, OnAdmissionFailure, RoutedPlan, SourcePlan};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum SideEffect {
+    /// A blank stream or topic no longer counts as NULL.
+    BlankNames(OnAdmissionFailure),
+    /// The same for a partition key that must be a number.
+    BlankKeys(OnAdmissionFailure),
+    /// Messages no longer wait for an open circuit breaker, or for a place among the destinations.
+    NoWaiting(OnAdmissionFailure),
+    /// The default of `max_destinations` depends on the policy.
+    LowerCap { from: u32, to: u32 },
+    /// This is no longer the source's dead-letter topic.
+    TopicLeft(TopicName),
+}
+
+/// `new` is `None` if the source is removed.
+pub(super) fn between(old: &RoutedPlan, new: Option<&RoutedPlan>) -> Vec<SideEffect> {
+    let was = &old.delivery.routing.admission;
+    let mut effects = new.map(|new| of_policy(was, new)).unwrap_or_default();
+    let topic = new.and_then(|new| new.delivery.routing.admission.dead_letter.as_ref());
+    let left = was.dead_letter.clone().filter(|former| Some(former) != topic);
+    effects.extend(left.map(SideEffect::TopicLeft));
+    effects
+}
+
+fn of_policy(was: &AdmissionPlan, new: &RoutedPlan) -> Vec<SideEffect> {
+    let routing = &new.delivery.routing;
+    let now = &routing.admission;
+    let policy = now.on_failure;
+    let mut effects = Vec::new();
+    if was.takes_blank_as_null() && !now.takes_blank_as_null() {
+        let has_column = routing.topic_column.is_some() || routing.stream_column.is_some();
+        if has_column || matches!(new.source, SourcePlan::Plugin(..)) {
+            effects.push(SideEffect::BlankNames(policy));
+        }
+        let is_number = routing.partition_key_encoding != KeyEncoding::Bytes;
+        if routing.partition_key_column.is_some() && is_number {
+            effects.push(SideEffect::BlankKeys(policy));
+        }
+    }
+    if holds_blocked_messages(was) && !holds_blocked_messages(now) {
+        effects.push(SideEffect::NoWaiting(policy));
+    }
+    if was.on_failure != policy && now.max_destinations < was.max_destinations {
+        effects.push(SideEffect::LowerCap { from: was.max_destinations, to: now.max_destinations });
+    }
+    effects
+}
+
+fn holds_blocked_messages(admission: &AdmissionPlan) -> bool {
+    admission.on_failure == OnAdmissionFailure::Error || !admission.written_by_operator
+}
+
+impl fmt::Display for SideEffect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fate = |policy: &OnAdmissionFailure| match policy {
+            OnAdmissionFailure::DeadLetter => "becomes a dead letter",
+            OnAdmissionFailure::Drop => "is dropped",
+            OnAdmissionFailure::Error => "is held",
+        };
+        match self {
+            SideEffect::BlankNames(policy) => write!(
+                f,
+                "a message whose stream or topic is blank now {}; before, it was routed like one \
+                 that names none",
+                fate(policy)
+            ),
+            SideEffect::BlankKeys(policy) => write!(
+                f,
+                "a row whose partition key is blank now {}; before, it went to any partition",
+                fate(policy)
+            ),
+            SideEffect::NoWaiting(policy) => write!(
+                f,
+                "a message whose topic keeps failing (an open circuit breaker) or exceeds \
+                 max_destinations now {}, and later ones overtake it; before, it waited",
+                fate(policy)
+            ),
+            SideEffect::LowerCap { from, to } => write!(
+                f,
+                "max_destinations falls from {from} to {to}; set it in routing.admission if the \
+                 source needs more topics"
+            ),
+            SideEffect::TopicLeft(topic) => write!(
+                f,
+                "status no longer counts the dead letters in {topic}; `tidegate dead-letters` \
+                 reaches them with --topic while the source is configured"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::parse;
+    use super::*;
+
+    const LETTERS: &str =
+        "on_admission_failure = 'dead_letter'\ndead_letter = { stream = 's', topic = 'dead' }";
+
+    fn source(routing: &str, admission: &str) -> RoutedPlan {
+        let text = format!(
+            "daemon.state_dir = '/s'\nclusters.b = {{ address = 'b:1', token = 't' }}\n\
+             [sources.rows]\nkind = 'postgres_cdc'\nto = 'b'\ntables = ['t']\n\
+             connection = 'postgres://u:p@h/d'\n[sources.rows.routing]\n{routing}\n\
+             [sources.rows.routing.admission]\n{admission}"
+        );
+        parse(&text, "").routed.remove(0)
+    }
+
+    #[test]
+    fn a_new_dead_letter_topic_names_the_other_rows_that_it_affects() {
+        let policy = OnAdmissionFailure::DeadLetter;
+        let effects = |routing| between(&source(routing, ""), Some(&source(routing, LETTERS)));
+        let by_column = "topic_column = 'c'\ndefault_stream = 's'\ndefault_topic = 'd'";
+        let expected = [SideEffect::BlankNames(policy), SideEffect::NoWaiting(policy)];
+        assert_eq!(effects(by_column), expected);
+        let expected =
+            [SideEffect::NoWaiting(policy), SideEffect::LowerCap { from: 4096, to: 256 }];
+        assert_eq!(effects("stream_template = 's'\ntopic_template = '{table}'"), expected);
+
+        let with_letters = source(by_column, LETTERS);
+        assert_eq!(between(&with_letters, Some(&with_letters)), []);
+        let left = [SideEffect::TopicLeft(TopicName::new("s", "dead"))];
+        assert_eq!(between(&with_letters, Some(&source(by_column, ""))), left);
+        assert_eq!(between(&with_letters, None), left);
+    }
+}
