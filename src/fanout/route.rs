@@ -7,6 +7,8 @@
 //! `on_missing_destination` decides.
 
 mod pinned;
+#[cfg(test)]
+mod released_results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
