@@ -44,7 +44,9 @@ fn full_scrape() -> String {
     mirror.share = Some(Default::default());
 
     view.sources[1].dead_letters = Some(Default::default());
-    let status = &mut view.sources[1].routed.as_mut().unwrap().snapshot.status;
+    let routed = &mut view.sources[1].routed.as_mut().unwrap().snapshot;
+    routed.rules = crate::config::rules::tests::file_source("[[rules]]\ndrop = true").rules.clone();
+    let status = &mut routed.status;
     status.files =
         Some(FileStatus { followed: 0, backlog_bytes: 0, lost_bytes: 0, empty_lines: 0 });
     let slot = status.slot.as_mut().unwrap();

@@ -7,7 +7,7 @@ use std::fmt;
 
 use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{Overview, RoutedView};
-use super::routed_report::unmatched;
+use super::routed_report::{RuleReport, unmatched};
 use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, Stages, Watch};
 use crate::status::files::FileStatus;
 use crate::status::outcomes::MessageOutcome;
@@ -142,7 +142,12 @@ fn encode_counters(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::
         MessageOutcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
     });
     let help = "Messages that did not reach their destination as configured, by outcome";
-    out.counter("tidegate_message_outcomes", help, outcomes)
+    out.counter("tidegate_message_outcomes", help, outcomes)?;
+    let rules = feeds.iter().flat_map(|(key, feed)| {
+        let labels = |number: usize| [("source", key.to_string()), ("rule", number.to_string())];
+        RuleReport::all(&feed.snapshot).map(move |it| (labels(it.rule), it.messages))
+    });
+    out.counter("tidegate_rule_messages", "Messages that a routing rule has matched", rules)
 }
 
 /// The metrics that only a file source has.

@@ -113,6 +113,27 @@ struct RoutingReport {
     lost_tails: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     not_durable: Vec<TopicNameReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rules: Vec<RuleReport>,
+}
+
+/// An entry of `[[routing.rules]]`, with the messages that it has matched.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct RuleReport {
+    /// Its number, from 1.
+    pub rule: usize,
+    action: String,
+    pub messages: u64,
+}
+
+impl RuleReport {
+    pub fn all(shown: &RoutedSnapshot) -> impl Iterator<Item = RuleReport> {
+        shown.rules.written().iter().enumerate().map(|(index, rule)| RuleReport {
+            rule: index + 1,
+            action: rule.action(),
+            messages: shown.outcomes.of_rule(index),
+        })
+    }
 }
 
 /// The messages with one outcome and one reason.
@@ -281,6 +302,7 @@ fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
         unmatched: unmatched(shown).into(),
         lost_tails: outlet.lost_tails,
         not_durable: shown.topics_acking_from_memory.iter().map(TopicNameReport::from).collect(),
+        rules: RuleReport::all(shown).collect(),
     }
 }
 

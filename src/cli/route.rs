@@ -12,8 +12,9 @@ use crate::batch::TopicName;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::cli_route::*;
-use crate::config::{Config, RoutedPlan, Sample, TableName};
-use crate::fanout::explain::{Explained, Explanation, explain_sample};
+use crate::config::{Config, RoutedPlan, SAMPLE_OPERATIONS, Sample, TableName};
+use crate::fanout::explain::Explained;
+use crate::ingest::sample;
 use crate::ops::route_mapping;
 
 #[derive(Debug, Subcommand)]
@@ -23,14 +24,14 @@ pub(super) enum RouteAction {
 }
 
 /// Arguments of `tidegate route explain`.
-// The released struct cannot grow, so `--payload` and `--header` come from clap's matches.
+// The released struct cannot grow, so `--payload` and the later flags come from clap's matches.
 #[derive(Debug, Args)]
-#[command(arg = payload_flag(), arg = header_flag())]
+#[command(arg = payload_flag(), arg = header_flag(), arg = op_flag(), arg = from_flag())]
 pub struct ExplainArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// The name of the source; a mirror must have transforms
+    /// The name of the source; a mirror must have routing or transforms
     #[arg(long, value_name = "SOURCE")]
     pub source: String,
     /// The row's table, as schema.name (default schema: public); optional if the source lists one
@@ -66,11 +67,31 @@ fn header_flag() -> Arg {
     flag.action(ArgAction::Append).value_parser(parse)
 }
 
+fn op_flag() -> Arg {
+    let help = "The operation of the row; by default that of a new row";
+    let flag = Arg::new("op").long("op").value_name("OPERATION").help(help);
+    flag.ignore_case(true).value_parser(SAMPLE_OPERATIONS)
+}
+
+fn from_flag() -> Arg {
+    let help = "Where the message came from: STREAM/TOPIC for a mirror, the topic for MQTT, or the \
+                path of a file";
+    Arg::new("from").long("from").value_name("NAME").help(help)
+}
+
 /// The parts of the sample that [`ExplainArgs`] lacks.
 pub(super) fn sample_of(matches: &ArgMatches) -> Sample {
     let headers = matches.get_many::<(String, String)>("header");
     let headers = headers.into_iter().flatten().cloned().collect();
-    Sample { payload: matches.get_one("payload").cloned(), headers, ..Sample::default() }
+    let is_given =
+        |op: &&str| matches.get_one::<String>("op").is_some_and(|it| it.eq_ignore_ascii_case(op));
+    Sample {
+        payload: matches.get_one("payload").cloned(),
+        headers,
+        operation: SAMPLE_OPERATIONS.into_iter().find(is_given),
+        from: matches.get_one("from").cloned(),
+        ..Sample::default()
+    }
 }
 
 /// `sample` has the payload and the headers.
@@ -109,12 +130,11 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
         usage(format!("source {:?} {error}; give {wanted}", args.source))
     })?;
     route_mapping::fetch(&mut source).map_err(|finding| (Exit::Peer, finding.text()))?;
-    let messages = explain_for(&source, &sample).map_err(usage)?.into_iter();
+    let messages = sample::explain(&source, &sample).map_err(usage)?.into_iter();
     if !args.json {
-        return Ok(Vec::from_iter(messages.map(|(it, payload)| text(&it, payload))).join("\n\n"));
+        return Ok(Vec::from_iter(messages.map(text)).join("\n\n"));
     }
-    let json =
-        |(it, payload): Explained| to_json(&args.source, sample.table.as_ref(), &it, payload);
+    let json = |explained| to_json(&args.source, sample.table.as_ref(), explained);
     let messages: Vec<Value> = messages.map(json).collect();
     let mut report = messages[0].clone();
     if source.delivery.splits() {
@@ -128,10 +148,6 @@ fn only_table(source: &RoutedPlan) -> Option<TableName> {
     let tables = source.rows()?.tables;
     let [table] = tables.entries()? else { return None };
     (!table.is_pattern() && !table.is_in_any_schema()).then(|| table.clone())
-}
-
-fn explain_for(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {
-    explain_sample(&source.delivery, source.rows().as_ref(), sample)
 }
 
 fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p RoutedPlan, String> {
@@ -150,7 +166,7 @@ fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p RoutedPlan, String> {
     Err(format!("no source {source:?} of kind {kinds}; known are {}", known.join(", ")))
 }
 
-fn text(explanation: &Explanation, payload: Option<String>) -> String {
+fn text(Explained { explanation, payload, rule }: Explained) -> String {
     let destination = match &explanation.destination {
         Some(topic) => topic.to_string(),
         None => "none".to_owned(),
@@ -168,6 +184,7 @@ fn text(explanation: &Explanation, payload: Option<String>) -> String {
         format!("partition:   {partition}"),
         format!("verdict:     {verdict}"),
     ];
+    lines.extend(rule.map(|number| format!("rule:        {number}")));
     if let Some(topic) = &explanation.dead_letter {
         lines.push(format!("dead letter: {topic}"));
     }
@@ -183,8 +200,7 @@ fn text(explanation: &Explanation, payload: Option<String>) -> String {
 fn to_json(
     source: &str,
     table: Option<&TableName>,
-    explanation: &Explanation,
-    payload: Option<String>,
+    Explained { explanation, payload, rule }: Explained,
 ) -> Value {
     let place = |to: &TopicName| json!({ "stream": &*to.stream, "topic": &*to.topic });
     let mut report = json!({
@@ -195,6 +211,7 @@ fn to_json(
         "partitions": explanation.partitions,
         "verdict": explanation.verdict,
         "reason": explanation.reason,
+        "rule": rule,
         "dead_letter": explanation.dead_letter.as_ref().map(place),
         "stripped": explanation.stripped,
         "why": explanation.why,

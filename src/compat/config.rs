@@ -116,7 +116,8 @@ pub(super) fn routed(capture: Arc<CapturePlan>) -> RoutedPlan {
 impl DeliveryPlan {
     /// The delivery settings of a released plan, which has no transforms.
     pub(crate) fn of(capture: &CapturePlan) -> Arc<DeliveryPlan> {
-        Arc::new(DeliveryPlan {
+        let mut plan = DeliveryPlan {
+            rules: Arc::default(),
             key: capture.key.clone(),
             to: capture.to.clone(),
             routing: capture.routing.clone(),
@@ -127,6 +128,9 @@ impl DeliveryPlan {
             columns: Arc::default(),
             transforms: Vec::new(),
             has_tables: true,
+            has_columns_in_payload: true,
+            removes_rows: false,
+            names_destinations: false,
             has_forms: false,
             template: None,
             is_keyed: false,
@@ -148,7 +152,9 @@ impl DeliveryPlan {
             degraded_after: capture.degraded_after,
             commit_stop_grace: capture.commit_stop_grace,
             on_corrupt_state: capture.on_corrupt_state,
-        })
+        };
+        plan.update_rules();
+        Arc::new(plan)
     }
 }
 

@@ -8,10 +8,11 @@ use crate::batch::TopicName;
 use crate::config::{CapturePlan, DeliveryPlan, RowFormat, Sample, TableName};
 use crate::fanout::admission::{Reason, dead_letter_headers};
 use crate::fanout::destinations::Destinations;
-use crate::fanout::explain::{Explanation, explain_sample};
+use crate::fanout::explain::Explanation;
 use crate::fanout::producer::Producer;
-use crate::fanout::route::{BoundRoute, Columns, Router};
+use crate::fanout::route::{BoundRoute, Columns, Routed, Router};
 use crate::ingest::postgres_cdc::source::PostgresCdc;
+use crate::ingest::sample::explain_row;
 use crate::pg_wire::Lsn;
 use crate::shard::event::CaptureSpec;
 use crate::shard::pipeline::Pipeline;
@@ -34,8 +35,8 @@ pub fn explain(
     let table = Some(table.clone());
     let row = Some(row.to_owned());
     let sample = Sample { table, row, key: key.to_vec(), ..Sample::default() };
-    explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(&plan.to_settings())), &sample)
-        .map(|mut messages| messages.swap_remove(0).0)
+    explain_row(&DeliveryPlan::of(plan), &RowFormat::of(&plan.to_settings()), &sample)
+        .map(|mut messages| messages.swap_remove(0).explanation)
 }
 
 impl Producer {
@@ -80,6 +81,28 @@ impl Router {
     /// A router for the rows of a Postgres capture.
     pub fn new(plan: Arc<CapturePlan>, table: &mut Destinations) -> Router {
         Router::with_plan(DeliveryPlan::of(&plan), table)
+    }
+
+    /// Routes a row and counts the outcome.
+    pub fn route(
+        &mut self,
+        destinations: &mut Destinations,
+        bound: &BoundRoute,
+        row: &impl Columns,
+    ) -> Routed {
+        let choice = bound.choose_by_keys(row);
+        self.admit(destinations, bound.intent(choice.as_ref(), None, row))
+    }
+
+    /// The stream and topic that a row requests, valid or not, for the headers of a dead letter.
+    pub fn meant<'r>(
+        &'r self,
+        bound: &'r BoundRoute,
+        row: &'r impl Columns,
+    ) -> (&'r [u8], &'r [u8]) {
+        let rule = bound.choose_by_keys(row).and_then(|choice| bound.rule(Some(&choice)));
+        let names = rule.and_then(|rule| bound.names_in_row(rule, row));
+        names.unwrap_or_else(|| self.names(bound.intent(None, None, row)))
     }
 }
 
@@ -148,11 +171,12 @@ macro_rules! convert_snapshots {
                     }),
                 };
                 let counters = DeliveryCounters { messages, bytes, errors, resets };
-                let (outcomes, topics_acking_from_memory) = Default::default();
+                let (outcomes, rules, topics_acking_from_memory) = Default::default();
                 RoutedSnapshot {
                     advised_problem: None,
                     restart_may_repeat: false,
-                    status, counters, outcomes, topics_acking_from_memory, $($feed: old.$feed,)*
+                    status, counters, outcomes, rules, topics_acking_from_memory,
+                    $($feed: old.$feed,)*
                 }
             }
         }

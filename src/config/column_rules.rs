@@ -4,6 +4,7 @@
 use std::fmt;
 
 use super::reader::{ExpandedText, Section, short, words};
+use super::rules::RuleSet;
 use super::{RoutingPlan, TableName};
 
 const EXCLUDE: &str = "exclude_columns";
@@ -121,7 +122,11 @@ impl ColumnFilter {
     }
 }
 
-pub(super) fn read(section: &Section<'_>, routing: Option<&RoutingPlan>) -> ColumnRules {
+pub(super) fn read(
+    section: &Section<'_>,
+    routing: Option<&RoutingPlan>,
+    rules: Option<&RuleSet>,
+) -> ColumnRules {
     let headers = read_headers(section);
     let id = section.text(ID).and_then(|text| column_name(section, ID, text));
     let mut used: Vec<_> = headers.iter().map(|name| (HEADERS, name.clone())).collect();
@@ -138,6 +143,8 @@ pub(super) fn read(section: &Section<'_>, routing: Option<&RoutingPlan>) -> Colu
         ];
         used.extend(routed.into_iter().filter_map(|(key, name)| Some((key, name.clone()?))));
     }
+    let of_rules = rules.into_iter().flat_map(RuleSet::values).filter_map(|it| it.name.column());
+    used.extend(of_rules.map(|name| ("routing.rules", name.to_owned())));
     let mut rules = ColumnRules { lists: Vec::new(), headers, id, used };
     read_lists(section, EXCLUDE, &mut rules);
     read_lists(section, INCLUDE, &mut rules);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::clusters::{DeclaredClusters, canonical_address};
 use super::mirror_options::BadRecordPolicy;
 use super::reader::{Document, FindingText, words};
+use super::rules::RuleOrigin;
 use super::sources::iggy::Edge;
 use super::sources::{DeclaredSources, LocatedRouted, SourcePlan};
 use crate::batch::TopicName;
@@ -224,7 +225,10 @@ fn possible_destinations(
     for &(_, to) in read_topics.iter().filter(|(at, _)| *at == cluster) {
         let is_own = local_mirror.is_some_and(|it| it.topics.iter().any(|it| it.upstream == *to));
         let is_admitted = delivery.routing.admission.admits(&to.stream, &to.topic);
-        if delivery.can_name_after_value(to) && is_admitted && !is_own {
+        // Earlier releases accept a routing column beside any other source.
+        let mut open = delivery.rules.open_destinations();
+        let can_name = open.any(|(origin, it)| origin != RuleOrigin::Columns && it.can_name(to));
+        if can_name && is_admitted && !is_own {
             destinations.push(to.clone());
         }
     }

@@ -109,11 +109,7 @@ fn contested<'a>(old: &'a RoutingPlan, plan: &'a DeliveryPlan) -> Option<&'a Top
     let mut mirrored = old.admission.mirrored.iter().chain(&new.admission.mirrored);
     mirrored.find(|to| {
         let TopicName { stream, topic } = to;
-        let column_can_name = new.default.as_ref().is_some_and(|default| {
-            (new.stream_column.is_some() || *stream == default.stream)
-                && (new.topic_column.is_some() || *topic == default.topic)
-        });
-        (column_can_name || plan.can_name_after_value(to))
+        plan.rules.can_name(to)
             && old.admission.admits(stream, topic) != new.admission.admits(stream, topic)
     })
 }

@@ -44,6 +44,7 @@ mod routed;
 mod routing;
 pub mod routing_plan;
 mod row_condition;
+pub(crate) mod rules;
 mod secret;
 pub(crate) mod selection;
 pub(crate) mod service;
@@ -69,7 +70,7 @@ pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_config, read_effective};
 pub(crate) use mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 pub(crate) use reader::Document;
-pub(crate) use route_assertions::{Assertion, Sample};
+pub(crate) use route_assertions::{Assertion, SAMPLE_OPERATIONS, Sample};
 pub(crate) use routed::{DeliveryPlan, Dialect, RoutedPlan, RowFormat};
 pub(crate) use routing::changes::ChangeOptions;
 pub(crate) use routing::moves::OnRowMoved;
@@ -105,7 +106,6 @@ pub(crate) use transforms::fields::{
 };
 pub(crate) use transforms::mapping::MappingUrl;
 pub(crate) use transforms::route::{RouteTransform, Selector};
-pub(crate) use transforms::value_template::ValueTemplate;
 pub(crate) use wording::nearest;
 
 pub use crate::compat::paths::config::*;

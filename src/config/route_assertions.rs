@@ -9,6 +9,8 @@ use super::routed::DeliveryPlan;
 use super::sources::postgres_cdc::parse_table;
 
 const EXAMPLE: &str = "write [[sources.<name>.tests]] with expect, and table and row or payload";
+/// The operations that a sample row can have.
+pub(crate) const SAMPLE_OPERATIONS: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "SELECT"];
 const VERDICTS: &[(&str, &str)] =
     &[("send", "send"), ("hold", "hold"), ("drop", "drop"), ("dead_letter", "dead_letter")];
 
@@ -24,6 +26,10 @@ pub(crate) struct Sample {
     pub payload: Option<String>,
     /// The headers of the request, or the user headers.
     pub headers: Vec<(String, String)>,
+    /// The operation of the row, if it is not the source's usual one.
+    pub operation: Option<&'static str>,
+    /// The upstream `STREAM/TOPIC` of a mirror, the MQTT topic, or the path of the file.
+    pub from: Option<String>,
 }
 
 /// A part that a sample lacks, or that its source cannot use.
@@ -56,13 +62,17 @@ impl Sample {
         if !plan.has_tables {
             return match (&self.table, &self.row, &self.payload) {
                 (Some(_), ..) => Err(SampleError::NoTables("table")),
+                _ if self.operation.is_some() => Err(SampleError::NoTables("op")),
                 _ if !self.key.is_empty() => Err(SampleError::NoTables("key")),
                 (_, Some(_), Some(_)) => Err(SampleError::RowAndPayload),
                 (_, None, None) => Err(SampleError::Missing("payload")),
                 _ => Ok(Sample { payload: self.payload.or(self.row.take()), ..self }),
             };
         }
-        let reads_rows = plan.route().is_none() && plan.routing.bound.is_none();
+        let reads_rows = match plan.rules.written().is_empty() {
+            true => plan.route().is_none() && plan.routing.bound.is_none(),
+            false => plan.routing_columns().next().is_some(),
+        };
         let is_row = reads_rows || self.row.is_some() || self.payload.is_none();
         match (&self.table, &self.row) {
             (None, _) if is_row => Err(SampleError::Missing("table")),
@@ -107,6 +117,8 @@ fn read_sample(section: &Section<'_>) -> Option<Sample> {
     });
     Some(Sample {
         headers: headers.unwrap_or_default(),
+        operation: section.choice("op", &SAMPLE_OPERATIONS.map(|op| (op, op))),
+        from: section.text("from").map(|text| text.value),
         table: table.map_err(|said| section.fail("table", said)).ok()?,
         row: row?.map(|text| text.value),
         key: key.into_iter().map(|(_, text)| text.value).collect(),

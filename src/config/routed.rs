@@ -12,13 +12,12 @@ use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresLogin;
 use super::routing::template::TableTemplate;
 use super::routing_plan::{PartitionBy, RoutingPlan};
+use super::rules::RuleSet;
 use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
-use super::{
-    Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform, ValueTemplate,
-};
+use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform};
 use crate::batch::{SourceKey, TopicName};
 
 /// A source that the routed feed runs: every kind but the mirror.
@@ -76,6 +75,7 @@ impl RoutedPlan {
             tables: TableSelection::of(poll.tables.clone()),
             envelope: &poll.envelope,
             include_metadata: poll.include_metadata,
+            snake_case_columns: poll.snake_case_columns,
             operation: "SELECT",
             dialect,
             source: (&self.delivery.key, &poll.postgres.database),
@@ -98,6 +98,7 @@ pub(crate) struct RowFormat<'p> {
     pub tables: TableSelection,
     pub envelope: &'p EnvelopePlan,
     pub include_metadata: bool,
+    pub snake_case_columns: bool,
     /// The `operation_type` of a new row.
     pub operation: &'static str,
     pub dialect: Dialect,
@@ -116,6 +117,7 @@ impl RowFormat<'_> {
             tables,
             envelope,
             include_metadata,
+            snake_case_columns: capture.snake_case_columns,
             operation: "INSERT",
             dialect: Dialect::Own,
             source: (&capture.key, &capture.postgres.database),
@@ -132,6 +134,8 @@ pub(crate) struct DeliveryPlan {
     /// The destination cluster.
     pub to: Arc<ClusterPlan>,
     pub routing: RoutingPlan,
+    /// The written rules, followed by those that the other routing keys have become.
+    pub rules: Arc<RuleSet>,
     /// `stream_template` and `topic_template`.
     pub template: Option<TableTemplate>,
     /// `on_missing_destination = "dead_letter"`, which the released type in `routing` cannot say.
@@ -147,6 +151,12 @@ pub(crate) struct DeliveryPlan {
     pub transforms: Vec<Transform>,
     /// Its messages are rows of tables.
     pub has_tables: bool,
+    /// Its payloads are envelopes with the columns of a row.
+    pub has_columns_in_payload: bool,
+    /// It deletes or marks each row that it has sent.
+    pub removes_rows: bool,
+    /// Its messages may name any destination themselves, as those of a plug-in do.
+    pub names_destinations: bool,
     /// Its messages are requests, so one that is not JSON and has no content type may be a form.
     pub has_forms: bool,
     /// Column 0 of each message is its partition key, a number, wherever the message is routed.
@@ -191,13 +201,6 @@ impl DeliveryPlan {
         u64::from(self.max_in_flight_batches) * u64::from(self.max_batch_bytes)
     }
 
-    /// The destination of all rows of a table, unless it depends on the row or is missing.
-    pub fn destination_of_table(&self, schema: &str, name: &str) -> Option<TopicName> {
-        let own = self.routing.by_table.iter().find(|(table, _)| table.is(schema, name));
-        let literal = own.map(|(_, to)| to).or(self.routing.bound.as_ref()).cloned();
-        literal.or_else(|| Some(self.template.as_ref()?.destination(schema, name)))
-    }
-
     /// The route transform.
     pub fn route(&self) -> Option<&RouteTransform> {
         self.transforms.iter().find_map(|transform| match transform {
@@ -206,24 +209,18 @@ impl DeliveryPlan {
         })
     }
 
-    /// The `topic_template` of the route transform.
-    pub fn value_template(&self) -> Option<&ValueTemplate> {
-        self.route()?.template.as_ref()
-    }
-
-    /// Whether that template can give this destination.
-    pub fn can_name_after_value(&self, to: &TopicName) -> bool {
-        self.value_template().is_some_and(|template| template.can_name(to))
-    }
-
     /// Whether a TRUNCATE must reach this topic, and could not find it by the configuration alone,
     /// because the values of rows have chosen it.
     pub fn must_remember(&self, to: &TopicName) -> bool {
-        let routing = &self.routing;
-        let has_column = routing.topic_column.is_some() || routing.stream_column.is_some();
         (self.changes.has_row_headers || self.changes.truncates_every_partition)
-            && (has_column || self.can_name_after_value(to))
+            && self.rules.can_name(to)
             && !self.literals().contains(to)
+    }
+
+    /// The columns that the rules and the partition key read.
+    pub fn routing_columns(&self) -> impl Iterator<Item = &str> {
+        let of_rules = self.rules.values().iter().filter_map(|value| value.name.column());
+        of_rules.chain(self.routing.partition_key_column.as_deref())
     }
 
     /// What gives the partition key, if a transform does.
@@ -231,13 +228,17 @@ impl DeliveryPlan {
         self.transforms.iter().find_map(|transform| transform.selectors()[1])
     }
 
-    /// Whether a column, the replica identity or a transform gives the partition key.
+    /// Whether a column, the replica identity, a transform or the rules give the partition key.
     pub(crate) fn has_partition_key(&self) -> bool {
         let RoutingPlan { partition_key_column: column, partition_by, .. } = &self.routing;
-        column.is_some() || *partition_by == PartitionBy::Identity || self.partition_key().is_some()
+        let mut sending = self.rules.all().iter().filter(|rule| rule.destination.is_some());
+        column.is_some()
+            || *partition_by == PartitionBy::Identity
+            || self.partition_key().is_some()
+            || sending.clone().next().is_some() && sending.all(|it| it.partition_key.is_some())
     }
 
-    /// The headers that the transforms read.
+    /// The headers that the `route` transform reads.
     pub fn routing_headers(&self) -> impl Iterator<Item = &str> {
         self.transforms.iter().flat_map(Transform::selectors).flatten().filter_map(Selector::header)
     }
@@ -246,6 +247,14 @@ impl DeliveryPlan {
     /// then not be stored, not even as a dead letter.
     pub fn hides_fields(&self) -> bool {
         self.transforms.iter().any(Transform::hides_fields)
+    }
+
+    /// Whether a transform may change a payload.
+    pub fn edits_payloads(&self) -> bool {
+        let edits = |transform: &Transform| {
+            matches!(transform, Transform::Split(_) | Transform::Fields(_) | Transform::Encode(_))
+        };
+        self.transforms.iter().any(edits)
     }
 
     /// Whether one message of the source can become several.
@@ -258,12 +267,14 @@ impl DeliveryPlan {
         self.route().into_iter().flat_map(|route| route.mapping.values())
     }
 
-    /// [`RoutingPlan::literals`], and the admitted ones of the mapping, `copies` and `by_prefix`.
+    /// [`RoutingPlan::literals`], and the admitted ones of the written rules, the mapping, `copies`
+    /// and `by_prefix`.
     pub fn literals(&self) -> Vec<TopicName> {
         let mut literals = self.routing.literals();
         let admission = &self.routing.admission;
         let is_new = |to: &&TopicName| !literals.contains(to);
-        let named = self.targets().chain(&self.copies);
+        let of_rules = Vec::from_iter(self.rules.written_literals());
+        let named = self.targets().chain(&self.copies).chain(&of_rules);
         let named = named.chain(self.by_prefix.iter().map(|(_, to)| to));
         let admitted = named.filter(|to| admission.admits(&to.stream, &to.topic));
         let targets: BTreeSet<&TopicName> = admitted.filter(is_new).collect();

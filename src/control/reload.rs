@@ -260,7 +260,10 @@ impl Reloader {
     async fn apply(&mut self, change: LoadedConfig) -> Option<ReloadReport> {
         let LoadedConfig { config, difference, unmapped } = change;
         let effects = difference.side_effects.iter();
-        let notes = effects.map(|(source, effect)| format!("{source}: {effect}")).collect();
+        let effects = effects.map(|(source, effect)| format!("{source}: {effect}"));
+        let known = BTreeSet::from_iter(self.config.warnings.iter().map(|it| (&it.key, &it.seen)));
+        let warnings = config.warnings.iter().filter(|it| !known.contains(&(&it.key, &it.seen)));
+        let notes = effects.chain(warnings.map(ToString::to_string)).collect();
         let ConfigDifference { added, removed, changed, unchanged, clusters, .. } = difference;
         let stopped = removed.iter().chain(changed.keys()).cloned().collect();
         let started: BTreeSet<_> = added.iter().chain(changed.keys()).cloned().collect();

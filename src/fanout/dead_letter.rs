@@ -1,30 +1,28 @@
-//! Writes the headers that allow a dead letter to be routed again, and routes it during a replay.
+//! Writes and reads the headers that allow a dead letter to be routed again.
 //!
 //! A dead letter holds its payload as it was after the transforms, which may have removed the
-//! values that routed it. Its headers therefore keep those values, and name the settings that read
-//! them. A replay uses the saved values if those settings are unchanged, and otherwise reads the
-//! payload. Only a letter that a transform refused is transformed again ([`restore`]).
+//! values that routed it. Its headers therefore keep those values ([`values`]), and name the
+//! settings that read them. A replay runs the present rules on those values ([`reroute`]). Only a
+//! letter that a transform refused is transformed again ([`restore`]).
 
+mod reroute;
 mod restore;
 #[cfg(test)]
 mod tests;
+mod values;
 
-use std::sync::Arc;
-
-use serde_json::Value;
 use twox_hash::XxHash3_64;
 
 pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
-use super::admission::{Reason, judge};
-use super::naming::is_blank;
-use super::partition::{self, PartitionRequest};
-use super::route::{BoundRoute, Columns};
-use super::transform::{encode_payload, routing_value_text};
+pub(crate) use self::values::KeptValues;
+pub(super) use self::values::{fields_for_letters, letter_header_bytes};
+use super::admission::Reason;
+use super::partition::PartitionRequest;
+use super::transform::{MessageParts, TransformedMessage, encode_payload};
+use super::writer::SourceMessage;
 use crate::batch::TopicName;
-use crate::config::{
-    DeliveryPlan, MqttFilter, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan,
-    TableName, Transform,
-};
+use crate::config::rules::{RoutingValue, Rule, RuleOrigin, ValueTest};
+use crate::config::{DeliveryPlan, KeyEncoding, PartitionBy, RoutingPlan, TableName, Transform};
 use crate::iggy_wire::build::{UserHeader, encode_header, user_headers};
 
 /// The first header that a dead letter adds to those of its message.
@@ -39,11 +37,17 @@ const KEYED_BY: &str = "tidegate_keyed_by";
 const CAP: &str = "tidegate_max_destinations";
 const UNENCODED: &str = "tidegate_unencoded";
 const UNTRANSFORMED: &str = "tidegate_untransformed";
+/// The number of the written rule that has matched, and the hash of all written rules.
+const RULE: &str = "tidegate_rule";
+const RULES: &str = "tidegate_rules";
+/// The reasons for a [`super::writer::PayloadDefect`].
+pub(crate) const INVALID_PAYLOAD: &str = "invalid_payload";
+pub(crate) const WITHOUT_PAYLOAD: &str = "without_payload";
 /// The reason for a message that no rule gives a destination.
 pub(super) const NO_DESTINATION: &str = "no_destination";
 /// The bytes of an unmapped value that a dead letter can record. One more than a header holds, so
 /// that a longer value is recorded as a hash, and is never taken for its beginning.
-pub(super) const MAX_MATCH_BYTES: usize = 256;
+const MAX_MATCH_BYTES: usize = 256;
 /// The partition for the letters whose messages were meant for one partition by id, or for all.
 pub(super) const SHARED_PARTITION: PartitionRequest = PartitionRequest::Hash(0);
 
@@ -81,13 +85,6 @@ impl UntransformedPart {
     }
 }
 
-/// What the `route` transform has read when a replay transformed a letter again.
-#[derive(Default)]
-struct RereadValues {
-    topic_value: Option<String>,
-    key_hash: Option<u32>,
-}
-
 /// The partition in the dead-letter topic for a message that has asked for this one. That topic
 /// need not have the partition that an id names, so all such letters share one.
 pub(super) fn partition_of_letter(request: PartitionRequest) -> PartitionRequest {
@@ -99,27 +96,69 @@ pub(super) fn partition_of_letter(request: PartitionRequest) -> PartitionRequest
 
 /// Appends the headers that are the same for all letters of a source with this reason.
 pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str) {
+    write_settings(out, plan, reason, &keyed_by(plan));
+}
+
+fn write_settings(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str, keyed_by: &str) {
     encode_header(out, SOURCE, &plan.key);
     encode_header(out, ROUTED_BY, &routed_by(plan));
-    encode_header(out, KEYED_BY, &keyed_by(plan));
+    encode_header(out, KEYED_BY, keyed_by);
     if reason == Reason::Cap.as_str() {
         encode_header(out, CAP, &plan.routing.admission.max_destinations.to_string());
     }
 }
 
-/// Appends the values that routed one message, apart from its stream and topic.
-pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Columns) {
-    match route.dead_letter_origin.as_deref() {
-        Some(RouteOrigin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
-        Some(RouteOrigin::Mapping(value)) => encode_header(out, MATCH, value),
-        Some(RouteOrigin::OldValue(_)) | None => false,
-    };
-    let partition = match route.wish(row) {
+/// Appends the settings and the values that routed one message, apart from its stream and topic.
+pub(super) fn write_routing(
+    out: &mut Vec<u8>,
+    message: &TransformedMessage<'_, impl SourceMessage>,
+    reason: &str,
+) {
+    let plan = &message.route.rules.plan;
+    // A pinned message has the partition of another one, whose key it need not have itself.
+    let has_key = message.decisions.choice.as_ref().is_some_and(|it| it.key_hash.is_some())
+        || message.route.is_pinned() && message.intent().partition != PartitionRequest::Balanced;
+    let key = message.rule().and_then(|rule| rule.partition_key.as_ref()).filter(|_| has_key);
+    let keyed_by = key.map_or_else(|| keyed_by(plan), |key| keyed_by_value(&key.name));
+    write_settings(out, plan, reason, &keyed_by);
+    write_origin(out, message);
+    write_unmapped(out, message);
+}
+
+/// Appends the table or the rule that routed one message, and the partition that it asked for.
+pub(super) fn write_origin(
+    out: &mut Vec<u8>,
+    message: &TransformedMessage<'_, impl SourceMessage>,
+) {
+    let rule = message.rule();
+    let is_of_transform = rule.is_some_and(|rule| rule.origin.is_transform());
+    if let Some(value) = rule.and_then(mapping_key) {
+        encode_header(out, MATCH, value);
+    } else if let Some(table) = message.route.table.name.as_ref().filter(|_| !is_of_transform) {
+        encode_header(out, TABLE, &table.to_string());
+    }
+    let partition = match message.intent().partition {
         PartitionRequest::Balanced => "any".to_owned(),
         PartitionRequest::Hash(hash) => format!("hash {hash}"),
         PartitionRequest::Id(id) => format!("id {id}"),
     };
     encode_header(out, PARTITION, &partition);
+    let set = &message.route.rules.plan.rules;
+    if !set.written().is_empty() {
+        encode_header(out, RULES, &format!("{:016x}", set.fingerprint));
+        if let Some(index) = message.written_rule_index() {
+            encode_header(out, RULE, &(index + 1).to_string());
+        }
+        values::write_values(out, message);
+    }
+}
+
+/// The key in the mapping of the `route` transform, if the rule stands for one.
+fn mapping_key(rule: &Rule) -> Option<&str> {
+    match rule.conditions.first()?.tests.first()? {
+        ValueTest::Pattern(key) if rule.origin == RuleOrigin::MappingKey => key.as_exact(),
+        _ => None,
+    }
 }
 
 /// Says that the payload has passed every transform except `encode`.
@@ -133,26 +172,16 @@ pub(super) fn write_untransformed(out: &mut Vec<u8>, part: UntransformedPart) {
 }
 
 /// Appends the value that the mapping of the `route` transform lacks, because the letter may have
-/// no other copy of it. `unmapped` is that value, if the transform has read one. A field that the
-/// source may hide is recorded as a hash.
-pub(super) fn write_unmapped(
-    out: &mut Vec<u8>,
-    plan: &DeliveryPlan,
-    route: &BoundRoute,
-    request_headers: &[u8],
-    unmapped: Option<&[u8]>,
-) {
+/// no other copy of it. A field that the source may hide is recorded as a hash.
+fn write_unmapped(out: &mut Vec<u8>, message: &TransformedMessage<'_, impl SourceMessage>) {
+    let plan = &message.route.rules.plan;
     let Some(selector) = plan.route().and_then(|route| route.topic.as_ref()) else { return };
     let is_header = selector.header().is_some();
     // A message that an earlier transform refused has not reached the `route` transform.
-    let of_request = (is_header && route.dead_letter_origin.is_none())
-        .then(|| routing_value_text(plan, selector, &[], request_headers))
+    let of_request = (is_header && message.rule().and_then(mapping_key).is_none())
+        .then(|| MessageParts::of(plan, &[], message.request_headers()).text(selector))
         .flatten();
-    let unmapped = match route.dead_letter_origin.as_deref() {
-        Some(RouteOrigin::OldValue(value)) => Some(value.as_slice()),
-        _ => unmapped,
-    };
-    let Some(value) = unmapped.or(of_request.as_deref()) else { return };
+    let Some(value) = message.kept_values().unmapped().or(of_request.as_deref()) else { return };
     let may_show = is_header || !plan.hides_fields();
     if !(may_show && encode_header(out, MATCH, &String::from_utf8_lossy(value))) {
         encode_header(out, MATCH_HASH, &match_hash(value));
@@ -161,23 +190,6 @@ pub(super) fn write_unmapped(
 
 fn match_hash(value: &[u8]) -> String {
     format!("{:016x}", XxHash3_64::oneshot(&value[..value.len().min(MAX_MATCH_BYTES)]))
-}
-
-/// What a route was bound for.
-#[derive(Debug)]
-pub(super) enum RouteOrigin {
-    Table(TableName),
-    /// This value in the mapping of the route transform.
-    Mapping(String),
-    /// This value of a deleted row, which is no key of the mapping.
-    OldValue(Vec<u8>),
-}
-
-impl RouteOrigin {
-    pub fn of_table(schema: &str, name: &str) -> Option<Arc<RouteOrigin>> {
-        let table = TableName { schema: schema.to_owned(), name: name.to_owned() };
-        (!name.is_empty()).then(|| Arc::new(RouteOrigin::Table(table)))
-    }
 }
 
 /// The settings that read a message's destination.
@@ -199,6 +211,16 @@ fn keyed_by(plan: &DeliveryPlan) -> String {
     let encoding = column.as_ref().map(|_| format!("{:?}", routing.partition_key_encoding));
     let by = (routing.partition_by == PartitionBy::Identity).then(|| "identity".to_owned());
     settings([("column", column), ("encoding", &encoding), ("partition_by", &by), ("key", &chosen)])
+}
+
+/// Like [`keyed_by`], for the `partition_key` of a rule. The text is the same as for the keys that
+/// hash the same value, so that a letter keeps its partition when rules replace those.
+fn keyed_by_value(value: &RoutingValue) -> String {
+    let column = value.column().map(str::to_owned);
+    let encoding = column.as_ref().map(|_| format!("{:?}", KeyEncoding::Bytes));
+    let other = value.selector().map_or_else(|| format!("{{{value}}}"), ToString::to_string);
+    let other = column.is_none().then_some(other);
+    settings([("column", &column), ("encoding", &encoding), ("key", &other)])
 }
 
 /// At most the length of a header's value.
@@ -274,51 +296,12 @@ impl<'a> DeadLetterMessage<'a> {
 
     /// Its destination and partition under `plan`, or the reason why it has none.
     #[cfg(any(test, feature = "fuzz"))]
-    pub fn route(&self, plan: &DeliveryPlan) -> Result<(TopicName, PartitionRequest), &'a str> {
-        self.route_by(plan, &RereadValues::default())
-    }
-
-    /// Like [`DeadLetterMessage::route`], but `reread` takes precedence over the letter's headers.
-    fn route_by(
+    pub fn route(
         &self,
-        plan: &DeliveryPlan,
-        reread: &RereadValues,
+        plan: &std::sync::Arc<DeliveryPlan>,
     ) -> Result<(TopicName, PartitionRequest), &'a str> {
-        let reason = self.reason_if_sendable()?;
-        let to = match plan.route() {
-            Some(route) => match &reread.topic_value {
-                Some(value) => route.destination_of(value),
-                None => self.by_transform(plan, route),
-            },
-            None => self.by_subscription(plan).or_else(|| self.by_table(plan)),
-        };
-        let to = to.ok_or(NO_DESTINATION)?;
-        let admission = &plan.routing.admission;
-        judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).map_err(Reason::as_str)?;
-        // The header has only a valid part of an invalid name.
-        let is_invalid =
-            reason == Reason::InvalidName.as_str() && self.meant().as_ref() == Some(&to);
-        if is_invalid || admission.dead_letter.as_ref() == Some(&to) {
-            return Err(reason);
-        }
-        let is_outside = reason == Reason::PartitionIdOutOfRange.as_str();
-        match reread.key_hash.map(PartitionRequest::Hash).or_else(|| self.partition(plan)) {
-            Some(request) => Ok((to, request)),
-            None if is_outside => Err(reason),
-            None => Ok((to, PartitionRequest::Balanced)),
-        }
-    }
-
-    /// Its partition in a topic that the operator has chosen, to which admission does not apply.
-    fn route_to(
-        &self,
-        to: &TopicName,
-        plan: &DeliveryPlan,
-        reread: &RereadValues,
-    ) -> Result<(TopicName, PartitionRequest), &'a str> {
-        self.reason_if_sendable()?;
-        let request = reread.key_hash.map(PartitionRequest::Hash).or_else(|| self.partition(plan));
-        Ok((to.clone(), request.unwrap_or(PartitionRequest::Balanced)))
+        let routed = reroute::LetterRouter::new(plan).route(self, &Default::default())?;
+        routed.ok_or("dropped")
     }
 
     /// The letter's reason. It is the error if the letter cannot be sent to any topic.
@@ -338,119 +321,12 @@ impl<'a> DeadLetterMessage<'a> {
             || self.untransformed_part().is_some()
     }
 
-    fn by_transform(&self, plan: &DeliveryPlan, route: &RouteTransform) -> Option<TopicName> {
-        let Some(selector) = &route.topic else { return route.default.clone() };
-        let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
-        let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
-        if let Some(hash) = self.header(MATCH_HASH).filter(|_| is_same) {
-            return self.by_hash(plan, route, hash);
-        }
-        if recorded.is_none() && self.untransformed_part().is_some() {
-            // The transforms have run again, and have found no value.
-            return default(&plan.routing);
-        }
-        // A letter may lack a request's header, or a field that a later transform has changed.
-        let later = || plan.transforms.iter().rev().take_while(|it| it.name() != "route");
-        let is_header = selector.header().is_some();
-        let may_lack = is_header || later().next().is_some();
-        let read = routing_value_text(plan, selector, self.payload, self.own_headers);
-        let is_intact = read.is_some() && (is_header || later().all(Transform::is_removal));
-        if recorded.is_none() && is_same && may_lack && !is_intact {
-            return if self.lacks_destination() { default(&plan.routing) } else { self.meant() };
-        }
-        match recorded.or_else(|| String::from_utf8(read?).ok()) {
-            Some(value) => route.destination_of(&value),
-            None if may_lack && self.source().is_none() => self.meant(),
-            None if may_lack => None,
-            None => default(&plan.routing),
-        }
-    }
-
-    /// The destination of a letter that has only the hash of its value. Patterns and the template
-    /// need the value itself. If the payload lacks it too, the letter keeps the destination that
-    /// they once gave it.
-    fn by_hash(
-        &self,
-        plan: &DeliveryPlan,
-        route: &RouteTransform,
-        hash: &str,
-    ) -> Option<TopicName> {
-        let read = routing_value_text(plan, route.topic.as_ref()?, self.payload, self.own_headers);
-        let read = read.and_then(|text| String::from_utf8(text).ok());
-        let mut candidates = read.iter().chain(route.mapping.keys());
-        if let Some(value) = candidates.find(|value| match_hash(value.as_bytes()) == hash) {
-            return route.destination_of(value);
-        }
-        let is_derived = |to: &TopicName| {
-            plan.can_name_after_value(to) || route.patterns().iter().any(|(_, it)| *it == to)
-        };
-        self.meant().filter(is_derived).or_else(|| route.default.clone())
-    }
-
-    /// The destination of the MQTT subscription that matches the message, if it names one.
-    fn by_subscription(&self, plan: &DeliveryPlan) -> Option<TopicName> {
-        // A long topic is divided among several headers.
-        let pieces = user_headers(self.own_headers).filter(|it| it.key.starts_with(b"mqtt.topic"));
-        let topic: Vec<u8> = pieces.flat_map(|it| it.value).copied().collect();
-        if topic.is_empty() {
-            return None;
-        }
-        let matches = |filter: &str| MqttFilter::parse(filter).is_ok_and(|it| it.matches(&topic));
-        plan.by_prefix.iter().find(|(filter, _)| matches(filter)).map(|(_, to)| to.clone())
-    }
-
-    fn by_table(&self, plan: &DeliveryPlan) -> Option<TopicName> {
-        let routing = &plan.routing;
-        let table = self.table();
-        let own = table.as_ref().and_then(|it| plan.destination_of_table(&it.schema, &it.name));
-        if let Some(to) = own.or_else(|| routing.bound.clone()) {
-            return Some(to);
-        }
-        if table.is_none() {
-            return self.meant().or_else(|| default(routing).filter(|_| self.lacks_destination()));
-        }
-        if routing.topic_column.is_none() && routing.stream_column.is_none() {
-            return default(routing);
-        }
-        let default = routing.default.as_ref()?;
-        let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
-        let takes_blank_as_null = routing.admission.takes_blank_as_null();
-        let part = |column: &Option<String>, header, default: &str| {
-            let own = match column {
-                None => None,
-                Some(_) if is_same => Some(self.header(header).unwrap_or_default().to_owned()),
-                Some(column) => self.column(column)?,
-            };
-            let own = own.filter(|name| !(takes_blank_as_null && is_blank(name.as_bytes())));
-            Some(own.unwrap_or_else(|| default.to_owned()))
-        };
-        let stream = part(&routing.stream_column, "tidegate_stream", &default.stream)?;
-        let topic = part(&routing.topic_column, "tidegate_topic", &default.topic)?;
-        Some(TopicName::new(&stream, &topic))
-    }
-
-    /// `None` if neither the headers nor the payload have the key.
-    fn partition(&self, plan: &DeliveryPlan) -> Option<PartitionRequest> {
-        let routing = &plan.routing;
-        let recorded = self.header(PARTITION).and_then(|text| match text.split_once(' ') {
+    /// The partition that the message asked for, if the letter records it.
+    fn recorded_partition(&self) -> Option<PartitionRequest> {
+        match self.header(PARTITION)?.split_once(' ') {
             Some(("hash", hash)) => hash.parse().ok().map(PartitionRequest::Hash),
             Some((_, id)) => id.parse().ok().map(PartitionRequest::Id),
             None => Some(PartitionRequest::Balanced),
-        });
-        let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(plan);
-        if let Some(selector) = plan.partition_key().filter(|_| !is_same)
-            && let Some(key) = routing_value_text(plan, selector, self.payload, self.own_headers)
-        {
-            return Some(PartitionRequest::Hash(partition::hash(&key)));
-        }
-        match (recorded.filter(|_| is_same), &routing.partition_key_column) {
-            (Some(request), _) => Some(request),
-            (None, Some(column)) => {
-                Some(self.column(column)?.map_or(PartitionRequest::Balanced, |text| {
-                    partition::wish(routing.partition_key_encoding, text.as_bytes())
-                }))
-            }
-            (None, None) => (!is_same).then_some(PartitionRequest::Balanced),
         }
     }
 
@@ -458,20 +334,15 @@ impl<'a> DeadLetterMessage<'a> {
         TableName::parse(self.header(TABLE)?).ok()
     }
 
-    /// The text of a column in any layout of a row. `Some(None)` is NULL.
-    fn column(&self, name: &str) -> Option<Option<String>> {
-        let json: Value = serde_json::from_slice(self.payload).ok()?;
-        let rows = ["/data", "/data/data", "/after", "/old_data", "/before", ""];
-        Some(match rows.into_iter().find_map(|row| json.pointer(row)?.get(name))? {
-            Value::Null => None,
-            Value::String(text) => Some(text.clone()),
-            other => Some(other.to_string()),
-        })
+    /// One of the headers that the message had itself.
+    fn own_header(&self, key: &str) -> Option<&'a [u8]> {
+        Some(user_headers(self.own_headers).find(|it| it.key == key.as_bytes())?.value)
     }
-}
 
-/// The destination of a message that names none. A replay drops nothing.
-fn default(routing: &RoutingPlan) -> Option<TopicName> {
-    let applies = routing.on_missing_destination == OnMissingDestination::Default;
-    routing.default.clone().filter(|_| applies)
+    /// The topic of an MQTT message, which is empty for any other.
+    fn mqtt_topic(&self) -> Vec<u8> {
+        // A long topic is divided among several headers.
+        let pieces = user_headers(self.own_headers).filter(|it| it.key.starts_with(b"mqtt.topic"));
+        pieces.flat_map(|it| it.value).copied().collect()
+    }
 }

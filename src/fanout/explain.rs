@@ -1,31 +1,25 @@
-//! Shows how a sample message would be transformed and routed, for `tidegate route explain`. It
-//! runs the same transforms and router as the daemon, and describes every step in words.
+//! Shows how a sample message would be transformed and routed, for `tidegate route explain` and the
+//! routing tests. It runs the rules, transforms and admission of the daemon, and [`steps`]
+//! describes what they did. `ingest::sample` builds the message.
 
-mod payload;
+mod steps;
 
-use std::sync::Arc;
-
-use serde_json::{Map, Value};
-
-use self::payload::ExplainedMessage;
 use super::admission::{Disposition, Reason, disposition};
-use super::destinations::Destinations;
-use super::naming::{Named, of_boolean};
+use super::dead_letter::{INVALID_PAYLOAD, WITHOUT_PAYLOAD};
 use super::partition::PartitionRequest;
-use super::route::{BoundRoute, Columns, Routed, Router};
-use super::transform::{
-    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON,
-    json_field_text,
-};
-use super::writer::SourceMessage as _;
+use super::producer::Producer;
+use super::route::{BoundRoute, Routed};
+use super::rules::lossy_name;
+use super::transform::{TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON};
+use super::writer::{PayloadDefect, SourceMessage};
 use crate::batch::TopicName;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::fanout_explain::*;
-use crate::config::{
-    DeliveryPlan, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,
-    RowFormat, Sample, TableName, Transform,
-};
+use crate::config::{DeliveryPlan, Expectation, PartitionBy, RoutingPlan, Transform};
+
+/// The reason of the verdict for a message that a rule drops.
+const DROPPED_BY_RULE: &str = "rule";
 
 /// The routing decision for a row, with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,208 +42,118 @@ pub struct Explanation {
     pub why: Vec<String>,
 }
 
-/// One message, with its payload after the transforms if that is known.
-pub(crate) type Explained = (Explanation, Option<String>);
-
-/// Explains a message of any routed source, or each element of its split; the list is never empty.
-/// `rows` describes a source that reads tables.
-pub(crate) fn explain_sample(
-    plan: &Arc<DeliveryPlan>,
-    rows: Option<&RowFormat<'_>>,
-    sample: &Sample,
-) -> Result<Vec<Explained>, String> {
-    let (sample, mut why) = payload::without_excluded(plan, sample)?;
-    let sample = &sample;
-    let routing = &plan.routing;
-    let key = &sample.key;
-    let row = sample.row.as_deref().unwrap_or("{}");
-    let members = parse_row(row, key)?;
-    // The order of key columns matters, and a JSON object has no order.
-    let names: Vec<&String> =
-        key.iter().chain(members.keys().filter(|name| !key.contains(name))).collect();
-    let columns: Vec<_> = names.iter().map(|name| (name.as_str(), key.contains(name))).collect();
-    let texts: Vec<_> = names.iter().map(|name| text_of(row, name, &members[*name])).collect();
-    let mut known = Destinations::new(routing.admission.max_destinations, routing.breaker);
-    let mut router = Router::with_plan(plan.clone(), &mut known);
-    let table = sample.table.as_ref();
-    let (schema, name) = table.map_or(("", ""), |table| (&table.schema, &table.name));
-    let bound = router.bind(&mut known, schema, name, &columns).map_err(|why| why.to_string())?;
-    let bound =
-        bound.with_name_conversions(|at| members[names[at]].is_boolean().then_some(of_boolean));
-    let headers = payload::encode_headers(&sample.headers);
-    let message = ExplainedMessage { columns: &texts, payload: "", headers: &headers };
-    let values = Named::new(&bound, message);
-    let partitions = routing.topic_defaults.partitions_count;
-    let is_outside = bound.wish(&values).resolve_partition(partitions, 0) >= partitions;
-    // A source that strips columns has no route transform, so the payload has no say in this.
-    let fate = verdict(plan, router.route(&mut known, &bound, &values), is_outside).0;
-    let stripped = Some(bound.stripped_columns_of_row(&values)).filter(|_| fate != "dead_letter");
-    let stripped: Vec<String> =
-        stripped.unwrap_or_default().as_slice().iter().map(|at| names[*at].clone()).collect();
-
-    let ignored = table.filter(|_| rows.is_some_and(|it| !it.tables.includes(schema, name)));
-    why.extend(
-        ignored.map(|it| format!("{it} is not in tables: its changes are not captured at all")),
-    );
-    why.extend(rows.and_then(|rows| payload::not_json(rows, &members)));
-    let payload = payload_of(plan, rows, sample, &stripped)?;
-    let message = ExplainedMessage { payload: payload.as_deref().unwrap_or_default(), ..message };
-    let is_captured = ignored.is_none();
-    let mut trial = Trial { plan, sample, router, known, bound: &bound, stripped, is_captured };
-    let mut scratch = TransformBuffers::default();
-    let mut explained = Vec::new();
-    let step = |it: &Transform, outcome: TransformOutcome<'_>| payload::describe(plan, it, outcome);
-    let Ok(mut prepared) = TransformedMessage::new(&bound, message, &mut scratch, |it, outcome| {
-        why.push(step(it, outcome))
-    });
-    loop {
-        let (explanation, shown) = trial.explain(&mut prepared, &values, std::mem::take(&mut why));
-        explained.push((explanation, shown.filter(|_| payload.is_some())));
-        if !prepared
-            .advance_to_next_element(&mut scratch, |it, outcome| why.push(step(it, outcome)))
-        {
-            return Ok(explained);
-        }
-    }
+/// The successor of [`Explanation`].
+pub(crate) struct Explained {
+    pub explanation: Explanation,
+    /// The payload after the transforms, if the sample has one.
+    pub payload: Option<String>,
+    /// The number of the entry of `[[routing.rules]]` that has matched, from 1.
+    pub rule: Option<usize>,
 }
 
 /// Routes the messages that one sample becomes.
-struct Trial<'a> {
-    plan: &'a DeliveryPlan,
-    sample: &'a Sample,
-    router: Router,
-    known: Destinations,
-    bound: &'a BoundRoute,
-    stripped: Vec<String>,
-    is_captured: bool,
+pub(crate) struct Explainer<'a> {
+    pub producer: &'a mut Producer,
+    /// The names of the row's key columns.
+    pub key: &'a [String],
+    /// Whether the source reads the sample's table at all.
+    pub is_captured: bool,
+    /// The steps that have not been reported yet.
+    pub why: Vec<String>,
 }
 
-impl Trial<'_> {
-    /// `row` has the columns of the sample, and `why` the steps so far.
-    fn explain(
+impl Explainer<'_> {
+    /// Explains a message, or each element of its split, so the list is never empty. It fails if a
+    /// rule or a transform needs the payload, and the message cannot give one.
+    pub fn explain<M: SourceMessage>(
+        mut self,
+        route: &BoundRoute,
+        message: M,
+    ) -> Result<Vec<Explained>, M::Error> {
+        let plan = self.producer.plan.clone();
+        let mut buffers = std::mem::take(&mut self.producer.transform_buffers);
+        let step =
+            |it: &Transform, outcome: TransformOutcome<'_>| steps::of_transform(&plan, it, outcome);
+        let mut message = TransformedMessage::untransformed(route, message);
+        let why = &mut self.why;
+        let ran = message.route_and_transform(&mut buffers, |it, seen| why.push(step(it, seen)));
+        let mut explained = Vec::new();
+        loop {
+            let rendered = match (&ran, message.is_dropped()) {
+                (Ok(()), false) => message.render_payload(&mut buffers),
+                _ => Ok(()),
+            };
+            let error = ran.as_ref().err().or(rendered.as_ref().err());
+            let defect = error.and_then(|error| message.payload_defect(error));
+            if ran.is_err() && defect.is_none() {
+                return ran.map(|()| explained);
+            }
+            explained.push(self.explain_one(&message, defect));
+            let why = &mut self.why;
+            if !message.advance_to_next_element(&mut buffers, |it, seen| why.push(step(it, seen))) {
+                return Ok(explained);
+            }
+        }
+    }
+
+    fn explain_one(
         &mut self,
-        message: &mut TransformedMessage<'_, ExplainedMessage<'_>>,
-        row: &impl Columns,
-        mut why: Vec<String>,
+        message: &TransformedMessage<'_, impl SourceMessage>,
+        defect: Option<PayloadDefect>,
     ) -> Explained {
-        let plan = self.plan;
-        let routing = &self.plan.routing;
-        let route = message.route_after_transforms;
+        let Producer { plan, router, destinations, .. } = &mut *self.producer;
+        let routing = &plan.routing;
+        let mut why = std::mem::take(&mut self.why);
         let partitions = routing.topic_defaults.partitions_count;
-        let mut to = None;
-        let mut id = None;
-        let mut payload = None;
+        let (mut to, mut id, mut payload) = (None, None, None);
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
         } else if message.decisions.unreadable_and_refused.is_some() {
             (refusal(routing, Reason::TooLarge), Some(UNREADABLE_PAYLOAD_REASON))
+        } else if message.is_dropped() {
+            why.extend(steps::of_rules(message));
+            ("drop", Some(DROPPED_BY_RULE))
         } else {
-            let routed = self.router.route(&mut self.known, route, &message);
-            let table = self.sample.table.as_ref();
-            to = match (plan.route(), routed) {
-                (None, _) => {
-                    why.extend(blank_words(self.bound, row));
-                    destination(plan, table, names_of(self.bound, row), &mut why)
-                }
-                (Some(_), Routed::Unmatched(_) | Routed::Dropped(None)) => None,
-                (Some(_), _) => Some(lossy(self.router.meant(route, &message))),
-            };
-            let request = route.wish(&message);
-            id = match (plan.partition_key(), request) {
-                (Some(_), PartitionRequest::Hash(_)) => {
-                    Some(request.resolve_partition(partitions, 0))
-                }
-                _ => partition(routing, request, partitions, &self.sample.key, &mut why),
-            };
-            why.extend(move_words(plan, self.bound));
-            why.extend(mirror_words(plan));
+            let intent = message.intent();
+            let routed = router.admit(destinations, intent);
+            let has_destination = !matches!(routed, Routed::Unmatched(_) | Routed::Dropped(None));
+            to = has_destination.then(|| lossy_name(router.names(intent)));
+            why.extend(steps::of_rules(message));
+            id = partition(message, partitions, self.key, &mut why);
+            why.extend(steps::of_moves(plan, message.route));
             payload = message.payload().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-            verdict(plan, routed, request.resolve_partition(partitions, 0) >= partitions)
+            let is_outside = intent.partition.resolve_partition(partitions, 0) >= partitions;
+            let suits_letter = defect.as_ref().is_some_and(|it| it.suits_letter(plan));
+            match (defect, suits_letter && refusal(routing, Reason::TooLarge) == "dead_letter") {
+                (Some(PayloadDefect::Missing), true) => ("dead_letter", Some(WITHOUT_PAYLOAD)),
+                (Some(PayloadDefect::Invalid(_)), true) => ("dead_letter", Some(INVALID_PAYLOAD)),
+                (defect, _) => {
+                    why.extend(defect.map(steps::of_defect));
+                    verdict(plan, routed, is_outside)
+                }
+            }
         };
         let (verdict, reason) =
             if self.is_captured { (verdict, reason) } else { ("drop", Some("not_captured")) };
         why.push(verdict_words(verdict, reason));
+        let is_letter = verdict == "dead_letter";
+        let stripped = message.route.columns_read_by_routing();
+        let mut stripped = Vec::from_iter(
+            stripped.filter(|(index, _)| !is_letter && message.stripped_columns().contains(index)),
+        );
+        stripped.sort_unstable();
+        stripped.dedup();
         let explanation = Explanation {
             destination: to,
             partition: id,
             partitions,
             verdict,
             reason,
-            dead_letter: routing.admission.dead_letter.clone().filter(|_| verdict == "dead_letter"),
-            stripped: self.stripped.clone(),
+            dead_letter: routing.admission.dead_letter.clone().filter(|_| is_letter),
+            stripped: stripped.into_iter().map(|(_, name)| name.to_owned()).collect(),
             why,
         };
-        (explanation, payload)
-    }
-}
-
-fn lossy((stream, topic): (&[u8], &[u8])) -> TopicName {
-    TopicName::new(&String::from_utf8_lossy(stream), &String::from_utf8_lossy(topic))
-}
-
-/// The names of stream and topic that the row's columns give.
-fn names_of(route: &BoundRoute, row: &impl Columns) -> [Option<String>; 2] {
-    let texts = route.routing_columns.names_in(row);
-    texts.map(|text| Some(String::from_utf8_lossy(text?).into_owned()))
-}
-
-fn blank_words(route: &BoundRoute, row: &impl Columns) -> Option<String> {
-    let columns = &route.routing_columns;
-    let has_blank_name = columns.names_in(row) != row.two_texts(columns.name_positions());
-    has_blank_name.then(|| "a blank value counts as NULL".to_owned())
-}
-
-fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
-    let topic = "the sample counts as a message of the first topic in include";
-    let key = match plan.copies.is_empty() {
-        true => "a real message has a key, which stands for its file",
-        false => "a real message has a key, which is the number of its upstream partition",
-    };
-    let filter = "the sample has no MQTT topic: a real message goes where its subscription says";
-    let has_filters = !plan.has_tables && !plan.by_prefix.is_empty();
-    let has_key = plan.is_keyed && plan.partition_key().is_none();
-    let steps = [(plan.copies.len() > 1, topic), (has_key, key), (has_filters, filter)];
-    steps.into_iter().filter(|(applies, _)| *applies).map(|(_, step)| step.to_owned())
-}
-
-fn move_words(plan: &DeliveryPlan, route: &BoundRoute) -> Option<String> {
-    let columns: Vec<String> =
-        route.columns_read_by_routing().map(|(_, name)| format!("{name:?}")).collect();
-    (plan.on_row_moved == OnRowMoved::DeleteOld && !columns.is_empty()).then(|| {
-        let columns = columns.join(" or ");
-        format!("on_row_moved: an UPDATE that changes {columns} sends a DELETE to this place")
-    })
-}
-
-fn parse_row(row: &str, key: &[String]) -> Result<Map<String, Value>, String> {
-    let members: Map<String, Value> = serde_json::from_str(row)
-        .map_err(|error| format!("the row is no JSON object: {error}; expected '{{\"id\": 1}}'"))?;
-    match key.iter().find(|column| !members.contains_key(*column)) {
-        Some(missing) => {
-            Err(format!("key column {missing:?} is not in the row; add it, null if it is NULL"))
-        }
-        None => Ok(members),
-    }
-}
-
-/// The payload before the transforms. Without transforms, a sample whose payload cannot be built
-/// is still routed.
-fn payload_of(
-    plan: &DeliveryPlan,
-    rows: Option<&RowFormat<'_>>,
-    sample: &Sample,
-    stripped: &[String],
-) -> Result<Option<String>, String> {
-    if sample.payload.is_some() {
-        return Ok(sample.payload.clone());
-    }
-    let payload = match (rows, &sample.table, &sample.row) {
-        (Some(rows), Some(table), Some(row)) => payload::of_row(rows, table, row, stripped),
-        _ => Err("the transforms of the source read the payload; give one".to_owned()),
-    };
-    match payload {
-        Err(_) if plan.transforms.is_empty() => Ok(None),
-        payload => payload.map(Some),
+        Explained { explanation, payload, rule: message.written_rule_index().map(|it| it + 1) }
     }
 }
 
@@ -276,78 +180,21 @@ impl Explanation {
     }
 }
 
-/// The `value` of the member `name` of `row` in the form the server gives it.
-fn text_of(row: &str, name: &String, value: &Value) -> Option<String> {
-    match value {
-        Value::Null => None,
-        Value::Bool(yes) => Some(if *yes { "t" } else { "f" }.to_owned()),
-        Value::String(text) => Some(text.clone()),
-        // The scale of a numeric is part of its text.
-        Value::Number(_) => json_field_text(row, name).map(str::to_owned),
-        other => Some(other.to_string()),
-    }
-}
-
-fn destination(
-    plan: &DeliveryPlan,
-    table: Option<&TableName>,
-    [stream, topic]: [Option<String>; 2],
-    why: &mut Vec<String>,
-) -> Option<TopicName> {
-    let routing = &plan.routing;
-    if let Some((table, to)) = routing.by_table.iter().find(|(other, _)| Some(other) == table) {
-        why.push(format!("by_table sends {table} to {to}"));
-        return Some(to.clone());
-    }
-    if let Some(to) = &routing.bound {
-        why.push(format!("everything of the source goes to {to}"));
-        return Some(to.clone());
-    }
-    if let (Some(template), Some(table)) = (&plan.template, table) {
-        let to = template.destination(&table.schema, &table.name);
-        why.push(format!("the templates send {table} to {to}"));
-        return Some(to);
-    }
-    let default = routing.default.as_ref();
-    if routing.topic_column.is_none() && routing.stream_column.is_none() {
-        let words = missing_words(plan);
-        why.push(format!("by_table does not name {}: {words}", table?));
-        let is_default = routing.on_missing_destination == OnMissingDestination::Default;
-        return default.filter(|_| is_default).cloned();
-    }
-    let mut part = |key: &str, column: &Option<String>, own: Option<String>, default: &str| {
-        why.push(match (column, &own) {
-            (None, _) => format!("default_{key} is {default:?}, and no column says otherwise"),
-            (Some(column), Some(text)) => format!("{key}_column {column:?} is {text:?}"),
-            (Some(column), None) => {
-                format!("{key}_column {column:?} is NULL or missing: default_{key} {default:?}")
-            }
-        });
-        own.unwrap_or_else(|| default.to_owned())
-    };
-    let default = default?;
-    let stream = part("stream", &routing.stream_column, stream, &default.stream);
-    let topic = part("topic", &routing.topic_column, topic, &default.topic);
-    Some(TopicName::new(&stream, &topic))
-}
-
-fn missing_words(plan: &DeliveryPlan) -> String {
-    let words = match plan.routing.on_missing_destination {
-        _ if plan.dead_letters_unmatched => "becomes a dead letter",
-        OnMissingDestination::Default => "goes to the default",
-        OnMissingDestination::Drop => "is dropped",
-        OnMissingDestination::Error => "waits",
-    };
-    format!("by on_missing_destination it {words}")
-}
-
+/// The partition of the message, if it asks for one, in a topic of `partitions`.
 fn partition(
-    routing: &RoutingPlan,
-    request: PartitionRequest,
+    message: &TransformedMessage<'_, impl SourceMessage>,
     partitions: u32,
     key: &[String],
     why: &mut Vec<String>,
 ) -> Option<u32> {
+    let routing = &message.route.rules.plan.routing;
+    let request = message.intent().partition;
+    let decisions = &message.decisions;
+    let of_rule = decisions.choice.as_ref().and_then(|choice| choice.key_hash);
+    // The steps of a rule and of a transform have named their key already.
+    if of_rule.or(decisions.key_hash).is_some() {
+        return Some(request.resolve_partition(partitions, 0));
+    }
     let by_identity = routing.partition_by == PartitionBy::Identity;
     let id = request.resolve_partition(partitions, 0);
     why.push(match (request, &routing.partition_key_column) {
@@ -411,6 +258,9 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "invalid_name" => "Iggy has no stream or topic of that name",
         "partition_id_out_of_range" => "the topic has no such partition",
         "not_captured" => return "all that would hold if the table were captured".to_owned(),
+        DROPPED_BY_RULE => return "the rule drops it, which is counted and no loss".to_owned(),
+        INVALID_PAYLOAD => "payload_column does not have the format of payload_format",
+        WITHOUT_PAYLOAD => "payload_column is NULL or empty",
         "empty_array" => return "an empty array makes no message".to_owned(),
         UNREADABLE_PAYLOAD_REASON => "a transform refuses its payload",
         "cap" => "max_destinations is reached",
@@ -426,8 +276,10 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
-    use crate::config::CapturePlan;
+    use crate::config::{CapturePlan, TableName};
     use crate::fanout::fixture::{plan, routed};
 
     fn explained(plan: &Arc<CapturePlan>, table: &str, row: &str, key: &[&str]) -> Explanation {

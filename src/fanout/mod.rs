@@ -5,8 +5,8 @@
 //! A routed feed owns one `producer::Producer`, and its source appends messages to that producer
 //! through `writer::BatchWriter`. A message passes these stages:
 //!
-//! 1. `transform` edits its payload, [`route`] and [`admission`] choose its entry in the table of
-//!    [`destinations`], and [`partition`] chooses its partition.
+//! 1. `rules` chooses its topic, and `transform` edits its payload. [`route`] and [`admission`]
+//!    find its entry among the [`destinations`], and [`partition`] chooses its partition.
 //! 2. [`group`] writes it into the open batch, and [`linger`] decides when that batch closes.
 //! 3. `queues` sends the closed batches, in order per partition, and tracks the acks.
 //!
@@ -31,6 +31,7 @@ pub mod partition;
 pub(crate) mod producer;
 pub(crate) mod queues;
 pub mod route;
+mod rules;
 pub(crate) mod send_limit;
 pub(crate) mod send_size;
 pub(crate) mod stamp;

@@ -1,93 +1,89 @@
 //! The columns that route a row, and the names of streams and topics that their values give.
 //!
-//! The text of most types is the name. For the others the source supplies a [`NameConversion`], and
-//! the router reads the name at a position beyond the row's columns, which only [`Named`] serves.
-//! The column itself keeps its text, so a partition key in the same column keeps its partition.
+//! The text of most types is the name. For the others the source supplies a [`NameConversion`]. The
+//! column itself keeps its text, so a partition key in the same column keeps its partition.
 
-use super::route::{BoundRoute, Columns};
+use std::borrow::Cow;
 
-/// The positions of the converted names of stream and topic.
-const CONVERTED: [usize; 2] = [usize::MAX - 1, usize::MAX];
-/// The position of the name that the `topic_template` of a `route` transform gives. A source with
-/// that transform has no `topic_column`.
-pub(super) const TOPIC_OF_VALUE: usize = CONVERTED[1];
+use super::route::Columns;
+use crate::config::TableName;
+use crate::config::rules::{Rule, RuleValue};
+
 /// The most characters of a value that a description shows.
 const MAX_SHOWN_CHARS: usize = 64;
 
 /// Turns a value's text into a name. `None`: the value counts as NULL.
 pub(crate) type NameConversion = fn(&[u8]) -> Option<Vec<u8>>;
 
-/// A column that routing reads.
-#[derive(Clone, Debug)]
+/// A column that a rule names.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct RoutingColumn {
-    index: usize,
-    name: String,
+    pub index: usize,
     conversion: Option<NameConversion>,
 }
 
 impl RoutingColumn {
-    pub fn new(index: usize, name: &str) -> RoutingColumn {
-        RoutingColumn { index, name: name.to_owned(), conversion: None }
+    pub fn new(index: usize) -> RoutingColumn {
+        RoutingColumn { index, conversion: None }
+    }
+
+    /// Whether its text is used as it is.
+    #[inline]
+    pub fn is_plain(self) -> bool {
+        self.conversion.is_none()
+    }
+
+    /// The column's value in this row, as conditions and templates see it.
+    #[inline]
+    pub fn name_in(self, row: &dyn Columns) -> Option<Cow<'_, [u8]>> {
+        let text = row.text(self.index)?;
+        match self.conversion {
+            Some(convert) => convert(text).map(Cow::Owned),
+            None => Some(Cow::Borrowed(text)),
+        }
     }
 }
 
-/// The columns that decide where the rows of one relation go.
+/// What routing knows of one version of a table. The default stands for no table.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RoutingColumns {
-    /// The columns that name the stream and the topic.
-    pub names: [Option<RoutingColumn>; 2],
-    /// The columns of the partition key.
-    pub key: Vec<RoutingColumn>,
-    /// Whether a blank value counts as NULL.
-    pub takes_blank_as_null: bool,
+pub(super) struct BoundTable {
+    pub name: Option<TableName>,
+    /// The column for each value of the rules, by the value's number.
+    pub columns: Vec<Option<RoutingColumn>>,
+    /// The index and name of the columns that can choose the destination of this table's rows.
+    pub destination_columns: Vec<(usize, String)>,
+    /// The index and name of the columns of the source's partition key.
+    pub key_columns: Vec<(usize, String)>,
 }
 
-impl RoutingColumns {
+impl BoundTable {
+    #[inline]
+    pub fn column(&self, value: &RuleValue) -> Option<RoutingColumn> {
+        *self.columns.get(value.number)?
+    }
+
     pub fn set_conversions(&mut self, conversion_at: impl Fn(usize) -> Option<NameConversion>) {
-        for column in self.names.iter_mut().flatten() {
+        for column in self.columns.iter_mut().flatten() {
             column.conversion = conversion_at(column.index);
         }
     }
 
-    /// The positions at which a [`Named`] row has the names of stream and topic.
-    pub fn name_positions(&self) -> [Option<usize>; 2] {
-        [0, 1].map(|part| {
-            let column = self.names[part].as_ref()?;
-            Some(if column.conversion.is_some() { CONVERTED[part] } else { column.index })
-        })
+    /// The index and name of each column that decides where a row goes.
+    pub fn routing_columns(&self) -> impl Iterator<Item = (usize, &str)> {
+        let all = self.destination_columns.iter().chain(&self.key_columns);
+        all.map(|(index, name)| (*index, name.as_str()))
     }
 
-    /// The names of stream and topic that the row gives. `None` selects the default.
-    pub fn names_in<'r>(&self, row: &'r impl Columns) -> [Option<&'r [u8]>; 2] {
-        let is_name = |text: &&[u8]| !(self.takes_blank_as_null && is_blank(text));
-        row.two_texts(self.name_positions()).map(|text| text.filter(is_name))
-    }
-
-    /// The position and name of each column.
-    pub fn all(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.names.iter().flatten().chain(&self.key).map(|column| (column.index, &*column.name))
-    }
-
-    /// The columns whose value in this row is part of its destination's name.
-    pub fn carried(&self, row: &Named<impl Columns>) -> Stripped {
-        let names = self.names_in(row);
-        let carried = |part: usize| {
-            names[part]?;
-            self.names[part].as_ref().map(|column| column.index)
-        };
-        match (carried(0), carried(1)) {
-            (Some(one), Some(other)) if one != other => {
-                Stripped { indexes: [one.min(other), one.max(other)], count: 2 }
-            }
-            (Some(one), _) | (_, Some(one)) => Stripped { indexes: [one; 2], count: 1 },
-            (None, None) => Stripped::default(),
-        }
+    /// The columns whose values are in the names that a rule of `topic_column` and `stream_column`
+    /// gives.
+    pub fn columns_in_names(&self, rule: &Rule) -> Stripped {
+        Stripped::of(rule.name_values().filter_map(|value| Some(self.column(value)?.index)))
     }
 
     /// The row's values for an operator, such as `tenant = "acme", kind = "login"`.
     pub fn describe(&self, row: &impl Columns) -> String {
         let mut parts: Vec<String> = Vec::new();
-        for (index, name) in self.all() {
+        for (index, name) in self.routing_columns() {
             let value = row.text(index).map(|text| format!("{:?}", shortened(text)));
             let part = format!("{name} = {}", value.as_deref().unwrap_or("NULL or absent"));
             if !parts.contains(&part) {
@@ -122,40 +118,20 @@ pub(super) struct Stripped {
 }
 
 impl Stripped {
-    pub fn as_slice(&self) -> &[usize] {
-        &self.indexes[..self.count]
-    }
-}
-
-/// A row with its converted names.
-pub(super) struct Named<R> {
-    pub row: R,
-    converted: [Option<Vec<u8>>; 2],
-}
-
-impl<R: Columns> Named<R> {
-    #[inline]
-    pub fn new(route: &BoundRoute, row: R) -> Named<R> {
-        let convert = |column: &Option<RoutingColumn>| {
-            let column = column.as_ref()?;
-            column.conversion?(row.text(column.index)?)
-        };
-        let [stream, topic] = &route.routing_columns.names;
-        Named { converted: [convert(stream), convert(topic)], row }
-    }
-
-    /// Sets the text at [`TOPIC_OF_VALUE`].
-    pub fn set_topic_of_value(&mut self, name: Vec<u8>) {
-        self.converted[1] = Some(name);
-    }
-}
-
-impl<R: Columns> Columns for Named<R> {
-    fn text(&self, index: usize) -> Option<&[u8]> {
-        match index.checked_sub(CONVERTED[0]) {
-            Some(part) => self.converted[part].as_deref(),
-            None => self.row.text(index),
+    /// Takes the first two indexes, which may be equal and in any order.
+    pub fn of(mut indexes: impl Iterator<Item = usize>) -> Stripped {
+        match (indexes.next(), indexes.next()) {
+            (Some(one), Some(other)) if one != other => {
+                Stripped { indexes: [one.min(other), one.max(other)], count: 2 }
+            }
+            (Some(one), _) => Stripped { indexes: [one; 2], count: 1 },
+            (None, _) => Stripped::default(),
         }
+    }
+
+    #[inline]
+    pub fn as_slice(&self) -> &[usize] {
+        &self.indexes[..self.count.min(2)]
     }
 }
 

@@ -3,109 +3,37 @@
 //! A message is written straight into the record that will be sent. The usual path is inlined into
 //! the source's loop, and it neither copies nor allocates.
 
+mod describe;
 mod list;
+mod message;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
+use self::describe::{describe_row, describe_with_destination};
 pub(crate) use self::list::{AdmittedMessageList, MessageListRefusal};
+pub(crate) use self::message::{PayloadDefect, SourceMessage};
 use super::admission::{Disposition, Reason, disposition, write_reason_headers};
 use super::dead_letter::{
-    self, LetterReason, NO_DESTINATION, write_origin, write_source, write_unencoded,
-    write_unmapped, write_untransformed,
+    self, INVALID_PAYLOAD, LetterReason, NO_DESTINATION, UntransformedPart, WITHOUT_PAYLOAD,
+    write_origin, write_routing, write_unencoded, write_untransformed,
 };
 use super::destinations::DestId;
 use super::group::Label;
-use super::naming::{Named, shortened};
 use super::partition::PartitionRequest;
-use super::producer::refused::{
-    RowDescriptionText, UnverifiedPartitionRow, first_refusal_log_line,
-};
+use super::producer::refused::{UnverifiedPartitionRow, first_refusal_log_line};
 use super::producer::{Producer, Written};
-use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
-use super::stamp::{MessagePosition, MessageStamp};
+use super::route::{
+    BoundRoute, Choice, Columns, KeyChoice, PinnedRoutes, RouteError, Routed, choose,
+};
+pub(crate) use super::rules::message::MessageOrigin;
+use super::stamp::MessageStamp;
 use super::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
-use crate::iggy_wire::assemble::{LeftOut, copy_of};
+use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::build::encode_header;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
-
-/// A message as a source presents it to the [`BatchWriter`]. Routing reads its [`Columns`], and the
-/// payload and headers are then written straight into the batch.
-pub(crate) trait SourceMessage: Columns {
-    /// The error with which the source declines to write a message, for example a row without a
-    /// payload.
-    type Error;
-
-    /// The message id, which must be the same when the message is read again, and its origin time
-    /// in microseconds since the Unix epoch.
-    fn identity(&mut self) -> (u128, u64);
-
-    /// The value by which `exactly_once` recognizes the message when it reads a destination back.
-    /// The default, the message id, is right only if no other message of the source can have that
-    /// id, not even another version of the same row. A type that wraps a message must forward this
-    /// method.
-    #[inline(always)]
-    fn position(&mut self) -> MessagePosition {
-        MessagePosition::stable(self.identity().0)
-    }
-
-    /// Whether the message's user headers cannot be parsed, so that appending another header would
-    /// damage them.
-    fn has_opaque_headers(&self) -> bool {
-        false
-    }
-
-    /// The payload, if the source has it as bytes already.
-    fn payload(&self) -> Option<&[u8]> {
-        None
-    }
-
-    /// Appends the payload without the columns at the `stripped` indexes.
-    fn write_payload(
-        &mut self,
-        out: &mut Vec<u8>,
-        stripped: &[usize],
-    ) -> Result<(), LeftOut<Self::Error>>;
-
-    /// Appends the encoded user headers.
-    fn write_headers(&mut self, _: &mut Vec<u8>) {}
-
-    /// Additional headers that the transforms may read but that are not sent, such as those of an
-    /// HTTP request. They are encoded like user headers.
-    fn request_headers(&self) -> &[u8] {
-        &[]
-    }
-
-    /// The message's key as JSON. It becomes the payload of the dead letter if the message is too
-    /// large, or if a transform cannot read it and the source hides fields.
-    fn key(&self) -> Vec<u8> {
-        b"null".to_vec()
-    }
-
-    /// Identifies the message in words, for logs and status.
-    fn describe(&self) -> String;
-
-    /// Identifies the message in words, showing `key` in place of its own key. It is used when a
-    /// transform removes a key column, whose value must then not appear in logs.
-    fn describe_with_key(&self, key: &str) -> String {
-        format!("a row, key {key}")
-    }
-
-    /// Describes the payload field that chose the destination, with its value, for logs and status.
-    fn routed_field(&self) -> Option<String> {
-        None
-    }
-
-    /// Whether the `route` transform has read a value in this message that its mapping lacks.
-    fn has_unmapped_value(&self) -> bool {
-        false
-    }
-
-    /// Called when the message cannot be delivered and is held until an operator acts.
-    fn mark_held(&mut self) {}
-}
 
 /// The destination and partition that a message is written to.
 #[derive(Clone, Copy, Debug)]
@@ -181,19 +109,41 @@ impl<'a> BatchWriter<'a> {
         self.producer
     }
 
-    /// Transforms and routes a message, and writes it, unless admission drops it.
+    /// Routes and transforms a message, and writes it, unless a rule or admission drops it.
     #[inline(always)]
     pub fn append<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
-        message: M,
+        mut message: M,
     ) -> Result<(), M::Error> {
-        match self.producer.settled(route, &message) {
-            Some((dest, id)) => {
-                self.write_to_record(route, message, dest, KeyChoice::Partition(id), &[])
-            }
-            None => self.append_slow(route, message),
+        let Some((dest, id)) = self.producer.settled(route, &message) else {
+            return self.append_slow(route, message);
+        };
+        let choice = KeyChoice::Partition(id);
+        match self.write_to_record(&mut message, route.stripped(), dest, choice, &[]) {
+            Ok(Written::Added) => Ok(()),
+            other => self.handle_unwritten(route, None, message, other),
         }
+    }
+
+    /// Handles a message that a fast path has routed, and then could not write. `of_rules` is the
+    /// written rule that has matched it.
+    #[cold]
+    #[inline(never)]
+    fn handle_unwritten<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        of_rules: Option<Choice>,
+        message: M,
+        result: Result<Written, M::Error>,
+    ) -> Result<(), M::Error> {
+        let message = &mut TransformedMessage::unread(route, message);
+        message.decisions.choice = of_rules.or(message.decisions.choice.take());
+        match result {
+            Ok(written) => self.handle_oversized(message, written),
+            Err(error) => self.dead_letter_if_defective(message, error)?,
+        }
+        Ok(())
     }
 
     /// Like [`BatchWriter::append`], except that a message for one of the `deferred` destinations
@@ -211,13 +161,14 @@ impl<'a> BatchWriter<'a> {
             return Ok(false);
         }
         let mut is_appended = true;
-        self.for_each_transformed::<M, M::Error>(route, message, |writer, route, message| {
-            let counters = writer.producer.router.counters;
+        self.for_each_transformed::<M, M::Error>(route, message, |writer, message| {
+            let Producer { router, destinations, .. } = &mut *writer.producer;
+            let counters = router.counters;
             let dest =
                 match (message.oversized_payload_len, message.decisions.unreadable_and_refused) {
                     (Some(_), _) => None,
                     (_, Some(_)) => writer.unreadable_policy_and_dest().1,
-                    _ => destination_of_routed(writer.producer.route(route, &message)),
+                    _ => router.admit(destinations, message.intent()).entry(),
                 };
             writer.producer.router.counters = counters;
             if dest.is_some_and(|dest| deferred.contains(&dest)) {
@@ -225,7 +176,7 @@ impl<'a> BatchWriter<'a> {
                 is_appended = false;
                 return Ok(());
             }
-            writer.append_transformed(route, message)
+            writer.append_transformed(message)
         })?;
         Ok(is_appended)
     }
@@ -241,9 +192,7 @@ impl<'a> BatchWriter<'a> {
     /// still waiting.
     pub fn can_overtake_other_topics(&self, route: &BoundRoute) -> bool {
         let Producer { plan, queues, .. } = &*self.producer;
-        let has_choice =
-            plan.route().is_some() || route.routing_columns.names.iter().any(Option::is_some);
-        has_choice && !queues.is_ordered() && !plan.splits()
+        route.depends_on_message() && !queues.is_ordered() && !plan.splits()
     }
 
     /// The batch number below which every message for this destination has been delivered. That
@@ -275,35 +224,33 @@ impl<'a> BatchWriter<'a> {
     }
 
     /// Whether an update moves a row: `new` has another stream, topic or partition key than `old`,
-    /// or the row `has_new_key`. It is false if admission refuses the old destination, because the
-    /// old row never arrived there.
+    /// or the row `has_new_key`. It is false if a rule dropped the old row or admission refuses its
+    /// destination, because it never arrived there.
     pub fn update_moves_row<R: Columns + Copy>(
         &self,
         (old_route, old): (&BoundRoute, &R),
         (new_route, new): (&BoundRoute, &R),
         has_new_key: bool,
     ) -> bool {
-        let (old, new) = (Named::new(old_route, *old), Named::new(new_route, *new));
+        let (old_choice, new_choice) =
+            (old_route.choose_by_keys(old), new_route.choose_by_keys(new));
+        let old = old_route.intent(old_choice.as_ref(), None, old);
+        let new = new_route.intent(new_choice.as_ref(), None, new);
         let Producer { router, destinations, .. } = &*self.producer;
-        (has_new_key
-            || router.meant(old_route, &old) != router.meant(new_route, &new)
-            || old_route.wish(&old) != new_route.wish(&new))
-            && !router.is_row_undeliverable(destinations, old_route, &old)
+        (has_new_key || router.names(old) != router.names(new) || old.partition != new.partition)
+            && !router.is_undeliverable(destinations, old)
     }
 
-    /// A route that sends any message to the place that `route` and its transforms choose for
-    /// `model`, which is not appended. It is `None` if `model` has no payload.
+    /// A route that sends any message to the place that the rules of `route` choose for `model`,
+    /// which is not appended. It is `None` if they need its payload, and it has none.
     pub fn route_like(
         &mut self,
         route: &BoundRoute,
         model: impl SourceMessage,
     ) -> Option<BoundRoute> {
-        let Producer { router, destinations, transform_buffers: buffers, .. } = &mut *self.producer;
-        let mut model = TransformedMessage::new(route, model, buffers, |_, _| {}).ok()?;
-        let place = model.route_after_transforms;
-        let message = &mut model;
-        let unmapped = message.has_unmapped_value().then_some(&*buffers.unmapped_value);
-        let pinned = router.route_like(destinations, route, place, &message, unmapped);
+        let Producer { plan, destinations, transform_buffers: buffers, .. } = &mut *self.producer;
+        let model = TransformedMessage::new(route, model, buffers, |_, _| {}).ok()?;
+        let pinned = PinnedRoutes { plan, destinations }.like(&model);
         model.recycle_buffers(buffers);
         Some(pinned)
     }
@@ -315,40 +262,42 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         message: M,
     ) -> Result<(), M::Error> {
-        let Producer {
-            router, destinations, earlier_topics, transform_buffers, open_batch, ..
-        } = &mut *self.producer;
-        let mut message = TransformedMessage::new(route, message, transform_buffers, |_, _| {})?;
-        let chosen = message.decisions.chosen_route;
-        let routes = router.routes_to_every_partition(destinations, route, chosen, earlier_topics);
+        let Producer { plan, destinations, earlier_topics, transform_buffers, open_batch, .. } =
+            &mut *self.producer;
+        let message = TransformedMessage::new(route, message, transform_buffers, |_, _| {})?;
+        let routes = PinnedRoutes { plan, destinations }.for_truncate(&message, earlier_topics);
+        // Binding it again shortens its lifetime to that of the routes.
+        let mut message = message;
         open_batch.split_all();
-        let result = routes.iter().try_for_each(|pinned| {
-            let pinned = pinned.base_route_and_transforms().map_or(pinned, |(base, _)| base);
-            self.append_to_whole_topic(pinned, &mut message)
-        });
+        let mut result = Ok(());
+        for pinned in &routes {
+            let buffers = &mut self.producer.transform_buffers;
+            result = result.and_then(|()| message.pin_to(pinned, buffers));
+            result = result.and_then(|()| self.append_to_whole_topic(&mut message));
+        }
         self.producer.open_batch.split_all();
         message.recycle_buffers(&mut self.producer.transform_buffers);
         result
     }
 
-    /// Appends `message` for every partition of the one topic of `route`. If it is refused, it is
+    /// Appends `message` for every partition of the one topic of its route. If it is refused, it is
     /// dropped or becomes a dead letter only once.
     fn append_to_whole_topic<M: SourceMessage>(
         &mut self,
-        route: &BoundRoute,
-        mut message: &mut TransformedMessage<'_, M>,
+        message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         let is_unreadable = message.decisions.unreadable_and_refused.is_some();
-        if is_unreadable || message.oversized_payload_len.is_some() {
-            return self.append_transformed(route, message);
+        if is_unreadable || message.oversized_payload_len.is_some() || message.is_dropped() {
+            return self.append_transformed(message);
         }
-        let Some(mut place) = self.route_and_admit(route, &mut message) else { return Ok(()) };
+        count_rule(&mut self.producer.outcomes, message);
+        let Some(mut place) = self.admit(message) else { return Ok(()) };
         if place.dead_letter_reason.is_some() {
             place.partition_choice = KeyChoice::Later(dead_letter::SHARED_PARTITION);
-            return self.write_admitted(route, message, place);
+            return self.write_admitted(message, place);
         }
         self.producer.open_batch.split(place.dest);
-        self.write_admitted(route, message, place)?;
+        self.write_admitted(message, place)?;
         self.producer.open_batch.close_for_every_partition(place.dest);
         Ok(())
     }
@@ -398,23 +347,16 @@ impl<'a> BatchWriter<'a> {
     #[cold]
     fn refuse_unreadable<M: SourceMessage>(
         &mut self,
-        route: &BoundRoute,
-        mut message: &mut TransformedMessage<'_, M>,
+        message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         let (dest, headers) = match self.unreadable_policy_and_dest() {
             (Disposition::Keep, Some(dest)) => {
-                self.hold_for_operator(route, dest, &mut message);
-                return self.write_to_record(
-                    route,
-                    message,
-                    dest,
-                    self.producer.any_partition(dest),
-                    &[],
-                );
+                self.hold_for_operator(dest, message);
+                return self.write(message, dest, self.producer.any_partition(dest), &[]);
             }
             (_, Some(dest)) => {
                 let mut headers =
-                    self.count_and_label_dead_letter(route, &message, UNREADABLE_PAYLOAD_REASON);
+                    self.count_and_label_dead_letter(message, UNREADABLE_PAYLOAD_REASON);
                 let refusal = message.decisions.unreadable_and_refused;
                 if refusal.is_some_and(|refusal| refusal.is_from_encode_transform) {
                     write_unencoded(&mut headers);
@@ -424,29 +366,71 @@ impl<'a> BatchWriter<'a> {
                 (dest, headers)
             }
             (_, None) => {
-                self.log_first_refusal(route, &message, UNREADABLE_PAYLOAD_REASON, true);
-                self.record_outcome(
-                    (MessageOutcome::Dropped, UNREADABLE_PAYLOAD_REASON),
-                    route,
-                    &message,
-                );
+                self.log_first_refusal(message, UNREADABLE_PAYLOAD_REASON, true);
+                self.record_outcome((MessageOutcome::Dropped, UNREADABLE_PAYLOAD_REASON), message);
                 return Ok(());
             }
         };
-        let choice = self.dead_letter_partition(route, &message, dest);
-        self.write_to_record(route, message, dest, choice, &headers)
+        let choice = self.dead_letter_partition(message, dest);
+        self.write(message, dest, choice, &headers)
+    }
+
+    /// Makes a dead letter of a message whose payload the source could not write, if the fault lies
+    /// with this one message and the policy is `"dead_letter"`. Otherwise it returns `error`.
+    #[cold]
+    fn dead_letter_if_defective<M: SourceMessage>(
+        &mut self,
+        message: &mut TransformedMessage<'_, M>,
+        error: M::Error,
+    ) -> Result<(), M::Error> {
+        let defect =
+            message.payload_defect(&error).filter(|it| it.suits_letter(&self.producer.plan));
+        match (self.unreadable_policy().1, defect) {
+            (Some(dest), Some(defect)) => self.write_defective(message, dest, defect),
+            _ => Err(error),
+        }
+    }
+
+    /// Makes a dead letter of a message in which its source has found a defect. Returns false if
+    /// the policy is not `"dead_letter"`.
+    #[cold]
+    pub fn dead_letter_defective(
+        &mut self,
+        route: &BoundRoute,
+        message: impl SourceMessage<Error = Infallible>,
+        defect: PayloadDefect,
+    ) -> bool {
+        let (_, Some(dest)) = self.unreadable_policy() else { return false };
+        self.write_defective(&mut TransformedMessage::unread(route, message), dest, defect).is_ok()
+    }
+
+    fn write_defective<M: SourceMessage>(
+        &mut self,
+        message: &mut TransformedMessage<'_, M>,
+        dest: DestId,
+        defect: PayloadDefect,
+    ) -> Result<(), M::Error> {
+        let (reason, value) = match defect {
+            PayloadDefect::Missing => (WITHOUT_PAYLOAD, None),
+            PayloadDefect::Invalid(value) => (INVALID_PAYLOAD, Some(value)),
+        };
+        let mut headers = self.count_and_label_dead_letter(message, reason);
+        if message.replace_payload_for_defect(value) {
+            write_untransformed(&mut headers, UntransformedPart::Message);
+        }
+        let choice = self.dead_letter_partition(message, dest);
+        self.write(message, dest, choice, &headers)
     }
 
     /// The partition of the dead-letter topic `dest` for this message. The letters of one key share
     /// a partition, so that they keep their order.
     fn dead_letter_partition(
         &self,
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
         dest: DestId,
     ) -> KeyChoice {
         let entry = self.producer.destinations.at(dest);
-        let request = dead_letter::partition_of_letter(route.wish(message));
+        let request = dead_letter::partition_of_letter(message.intent().partition);
         choose(request, entry.partitions(), entry.turn)
     }
 
@@ -454,12 +438,11 @@ impl<'a> BatchWriter<'a> {
     #[cold]
     fn place_dead_letter(
         &self,
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
         dest: DestId,
         reason: LetterReason,
     ) -> MessagePlacement {
-        let partition_choice = self.dead_letter_partition(route, message, dest);
+        let partition_choice = self.dead_letter_partition(message, dest);
         MessagePlacement { dest, partition_choice, dead_letter_reason: Some(reason) }
     }
 
@@ -472,28 +455,31 @@ impl<'a> BatchWriter<'a> {
         message: impl SourceMessage,
         size: usize,
     ) {
-        self.route_and_refuse_oversized(
-            route,
-            &mut TransformedMessage::untransformed(route, message),
-            size,
-        );
+        self.admit_and_refuse_oversized(&mut TransformedMessage::unread(route, message), size);
     }
 
-    fn route_and_refuse_oversized(
+    fn admit_and_refuse_oversized(
         &mut self,
-        route: &BoundRoute,
-        mut message: impl SourceMessage,
+        message: &mut TransformedMessage<'_, impl SourceMessage>,
         size: usize,
     ) {
-        let place = match self.producer.destination_for_unreadable() {
-            Some(dest) => {
-                Some(MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest)))
-            }
-            None => self.route_and_admit(route, &mut message),
+        count_rule(&mut self.producer.outcomes, message);
+        let Producer { plan, router, destinations, .. } = &mut *self.producer;
+        // Rules that could not read the message might have given it a destination, so it does not
+        // count as one that has none.
+        let is_undecided = plan.route().is_some()
+            || message.route.has_written_rules() && message.intent().lacks_destination();
+        let place = if message.is_dropped() {
+            None
+        } else if is_undecided {
+            let dest = router.destination_for_unreadable(destinations);
+            Some(MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest)))
+        } else {
+            self.admit(message)
         };
         if let Some(MessagePlacement { dest, partition_choice: choice, .. }) = place {
             let written = self.producer.refuse(dest, choice, size);
-            self.handle_oversized(route, message, written);
+            self.handle_oversized(message, written);
         }
     }
 
@@ -507,19 +493,48 @@ impl<'a> BatchWriter<'a> {
         message: impl SourceMessage,
         size: usize,
     ) -> Disposition {
+        let message = &mut TransformedMessage::unread(route, message);
+        if let Some(rule) = message.rule_that_drops_it_unread() {
+            self.producer.outcomes.count_rule(rule);
+            return Disposition::Drop;
+        }
         let (disposition, dead_letter) = self.producer.refuse_oversized_unrouted();
         if let Some(dest) = dead_letter {
-            self.handle_oversized(route, message, Written::DeadLetter(dest, size));
+            self.handle_oversized(message, Written::DeadLetter(dest, size));
         } else if disposition == Disposition::Drop {
-            self.handle_oversized(route, message, Written::Dropped);
+            self.handle_oversized(message, Written::Dropped);
         }
         disposition
     }
 
-    /// The slow path of [`BatchWriter::append`], for a source with transforms or for a destination
-    /// that is new, refused or failing.
+    /// Appends a message for which its route has no shortcut. If written rules decide by its
+    /// columns alone, and the destination is in order, that is still quick.
     #[inline(never)]
     fn append_slow<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: M,
+    ) -> Result<(), M::Error> {
+        let Ok(of_rules) = route.choose_by_columns(&message) else {
+            return self.route_and_append(route, message);
+        };
+        let Producer { router, destinations, outcomes, .. } = &mut *self.producer;
+        let place = router.settled_after_rules(destinations, route, of_rules.as_ref(), &message);
+        if place.is_none() && !route.drops(of_rules.as_ref()) {
+            return self.route_and_append(route, message);
+        }
+        of_rules.iter().for_each(|choice| outcomes.count_rule(choice.rule));
+        let Some((dest, id)) = place else { return Ok(()) };
+        let stripped = if of_rules.is_none() { route.stripped() } else { &[] };
+        match self.write_to_record(&mut message, stripped, dest, KeyChoice::Partition(id), &[]) {
+            Ok(Written::Added) => Ok(()),
+            other => self.handle_unwritten(route, of_rules, message, other),
+        }
+    }
+
+    /// Appends any message, with all its rules, transforms and admission.
+    #[inline(never)]
+    fn route_and_append<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         message: M,
@@ -530,51 +545,66 @@ impl<'a> BatchWriter<'a> {
     #[inline(always)]
     fn append_transformed<M: SourceMessage>(
         &mut self,
-        route: &BoundRoute,
-        mut message: &mut TransformedMessage<'_, M>,
+        message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         if let Some(size) = message.oversized_payload_len {
-            self.route_and_refuse_oversized(route, message, size);
+            self.admit_and_refuse_oversized(message, size);
             return Ok(());
         }
+        count_rule(&mut self.producer.outcomes, message);
         if message.decisions.unreadable_and_refused.is_some() {
-            return self.refuse_unreadable(route, message);
+            return self.refuse_unreadable(message);
         }
-        let place = match self.producer.settled(route, &message) {
-            Some((dest, id)) => {
-                Some(MessagePlacement::without_dead_letter(dest, KeyChoice::Partition(id)))
-            }
-            None => self.route_and_admit(route, &mut message),
+        let intent = message.intent();
+        let Producer { router, destinations, .. } = &*self.producer;
+        let written = match router.settled_intent(destinations, intent) {
+            Some((dest, id)) => self.write(message, dest, KeyChoice::Partition(id), &[]),
+            None if intent.is_dropped() => Ok(()),
+            None => self.admit_and_write(message),
         };
-        let Some(place) = place else { return Ok(()) };
-        let may_become_dead_letter = self.remember_unverified_partition(route, &mut message, place);
+        written.or_else(|error| self.dead_letter_if_defective(message, error))
+    }
+
+    /// Writes a message whose destination is new, refused, failing or missing.
+    #[inline(never)]
+    fn admit_and_write<M: SourceMessage>(
+        &mut self,
+        message: &mut TransformedMessage<'_, M>,
+    ) -> Result<(), M::Error> {
+        // A defect is found first, so that the message is not also counted as refused or held.
+        if self.unreadable_policy().1.is_some() {
+            message.render_payload(&mut self.producer.transform_buffers)?;
+        }
+        let Some(place) = self.admit(message) else { return Ok(()) };
+        let may_become_dead_letter = self.remember_unverified_partition(message, place);
         if may_become_dead_letter || place.dead_letter_reason.is_some() {
             message.restore_stripped_columns(&mut self.producer.transform_buffers)?;
         }
-        self.write_admitted(route, message, place)
+        self.write_admitted(message, place)
     }
 
-    /// Applies the source's transforms, if any, and calls `f` with each resulting message and
-    /// its route.
+    /// Runs the source's rules and transforms, and calls `f` with each resulting message.
     #[inline]
     fn for_each_transformed<M: SourceMessage, E: From<M::Error>>(
         &mut self,
         route: &BoundRoute,
         message: M,
-        mut f: impl FnMut(&mut Self, &BoundRoute, &mut TransformedMessage<'_, M>) -> Result<(), E>,
+        mut f: impl FnMut(&mut Self, &mut TransformedMessage<'_, M>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut prepared = TransformedMessage::untransformed(route, message);
-        prepared.strip_and_transform(&mut self.producer.transform_buffers, |_, _| {})?;
+        let buffers = &mut self.producer.transform_buffers;
+        if let Err(error) = prepared.route_and_transform(buffers, |_, _| {}) {
+            return Ok(self.dead_letter_if_defective(&mut prepared, error)?);
+        }
         let mut result = Ok(());
         let mut has_message = !prepared.is_empty_split();
         while has_message {
-            result = f(self, prepared.route_after_transforms, &mut prepared);
+            result = f(self, &mut prepared);
             if let (Some(why), None) = (
                 prepared.decisions.unreadable_but_passed,
                 prepared.decisions.unreadable_and_refused,
             ) {
-                let cause =
-                    || format!("{}: {}", SourceMessage::describe(&&mut prepared), why.cause);
+                let cause = || format!("{}: {}", prepared.describe(), why.cause);
                 self.producer.outcomes.record(
                     (MessageOutcome::Unreadable, why.transform_name),
                     1,
@@ -594,32 +624,30 @@ impl<'a> BatchWriter<'a> {
         result
     }
 
-    /// Writes a message to the place that [`BatchWriter::route_and_admit`] chose for it.
+    /// Writes a message to the place that [`BatchWriter::admit`] chose for it.
     fn write_admitted<M: SourceMessage>(
         &mut self,
-        route: &BoundRoute,
-        message: M,
+        message: &mut TransformedMessage<'_, M>,
         placement: MessagePlacement,
     ) -> Result<(), M::Error> {
         let MessagePlacement { dest, partition_choice: choice, dead_letter_reason: dead_letter } =
             placement;
-        let headers = dead_letter
-            .map(|reason| self.count_and_label_dead_letter(route, &message, reason.as_str()));
-        self.write_to_record(route, message, dest, choice, &headers.unwrap_or_default())
+        let headers =
+            dead_letter.map(|reason| self.count_and_label_dead_letter(message, reason.as_str()));
+        self.write(message, dest, choice, &headers.unwrap_or_default())
     }
 
-    /// Routes a message, and counts it if it is dropped or matches no destination. The count goes
-    /// to `pending` if that is given, and otherwise to the producer.
+    /// Applies admission to a message, and counts it if it is dropped or has no destination. The
+    /// count goes to `pending` if that is given, and otherwise to the producer.
     #[inline]
-    fn route_and_count(
+    fn admit_and_count(
         &mut self,
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
         pending: Option<&mut Outcomes>,
     ) -> Routed {
-        let defaults = self.producer.router.counters.unmatched_default;
-        let routed = self.producer.route(route, message);
-        let Producer { router, outcomes, .. } = &mut *self.producer;
+        let Producer { router, destinations, outcomes, .. } = &mut *self.producer;
+        let defaults = router.counters.unmatched_default;
+        let routed = router.admit(destinations, message.intent());
         let what = match routed {
             Routed::Dropped(why) => {
                 (MessageOutcome::Dropped, why.map_or(NO_DESTINATION, Reason::as_str))
@@ -632,42 +660,38 @@ impl<'a> BatchWriter<'a> {
             }
             _ => return routed,
         };
-        pending
-            .unwrap_or(outcomes)
-            .record(what, 1, || describe_with_destination(router, route, message));
+        pending.unwrap_or(outcomes).record(what, 1, || describe_with_destination(router, message));
         routed
     }
 
-    /// Routes a message and applies the admission policy. Returns where to write it, or `None` if
-    /// it is dropped.
-    fn route_and_admit(
+    /// Applies the admission policy to a message that no rule drops. Returns where to write it, or
+    /// `None` if the policy drops it.
+    fn admit(
         &mut self,
-        route: &BoundRoute,
-        message: &mut impl SourceMessage,
+        message: &mut TransformedMessage<'_, impl SourceMessage>,
     ) -> Option<MessagePlacement> {
-        Some(match self.route_and_count(route, &*message, None) {
+        Some(match self.admit_and_count(message, None) {
             // An open circuit breaker closes by itself, so its messages wait without an operator's
             // decision.
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, Reason::CircuitOpen) => {
                 MessagePlacement::without_dead_letter(dest, choice)
             }
             Routed::Held(dest, choice, _) => {
-                self.hold_for_operator(route, dest, message);
+                self.hold_for_operator(dest, message);
                 MessagePlacement::without_dead_letter(dest, choice)
             }
             Routed::Unmatched(dest) if self.producer.router.dead_letter() == Some(dest) => {
-                self.place_dead_letter(route, &*message, dest, LetterReason::NoDestination)
+                self.place_dead_letter(message, dest, LetterReason::NoDestination)
             }
             Routed::Unmatched(dest) => {
-                self.hold_for_operator(route, dest, message);
+                self.hold_for_operator(dest, message);
                 MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest))
             }
             Routed::DeadLetter(dest, why) => {
-                self.place_dead_letter(route, &*message, dest, LetterReason::Refused(why))
+                self.place_dead_letter(message, dest, LetterReason::Refused(why))
             }
             Routed::Dropped(why) => {
-                let why = why.map_or(NO_DESTINATION, Reason::as_str);
-                self.log_first_refusal(route, message, why, true);
+                self.log_first_refusal(message, why.map_or(NO_DESTINATION, Reason::as_str), true);
                 return None;
             }
         })
@@ -679,8 +703,7 @@ impl<'a> BatchWriter<'a> {
     #[inline]
     fn remember_unverified_partition(
         &mut self,
-        route: &BoundRoute,
-        message: &mut impl SourceMessage,
+        message: &mut TransformedMessage<'_, impl SourceMessage>,
         MessagePlacement { dest, partition_choice: choice, .. }: MessagePlacement,
     ) -> bool {
         let KeyChoice::Later(PartitionRequest::Id(partition)) = choice else { return false };
@@ -690,9 +713,9 @@ impl<'a> BatchWriter<'a> {
         if self.producer.refused_rows.should_keep_description(dest, partition, is_likely) {
             let batch = self.producer.batches();
             let (id, _) = message.identity();
-            let description = describe_row(route, message);
+            let description = describe_row(message);
             let mut origin = Vec::new();
-            write_origin(&mut origin, route, message);
+            write_origin(&mut origin, message);
             let row = UnverifiedPartitionRow {
                 dest,
                 requested_partition: partition,
@@ -708,80 +731,89 @@ impl<'a> BatchWriter<'a> {
 
     fn hold_for_operator(
         &mut self,
-        route: &BoundRoute,
         dest: DestId,
-        message: &mut impl SourceMessage,
+        message: &mut TransformedMessage<'_, impl SourceMessage>,
     ) {
         message.mark_held();
-        self.producer.name_kept(dest, || describe_row(route, message).to_string());
+        self.producer.name_kept(dest, || describe_row(message).to_string());
     }
 
     /// Logs a dropped or dead-lettered message, if it is the first one with this reason and
     /// destination.
     fn log_first_refusal(
         &mut self,
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
         why: &str,
         drops: bool,
     ) {
         let Producer { router, refused_rows: refused, .. } = &mut *self.producer;
-        if refused.mark_if_first_refusal(why, router.meant(route, message)) {
-            self.producer.tell(first_refusal_log_line(why, &describe_row(route, message), drops));
+        if refused.mark_if_first_refusal(why, router.names(message.intent())) {
+            self.producer.tell(first_refusal_log_line(why, &describe_row(message), drops));
         }
     }
 
     fn record_outcome(
         &mut self,
         what: (MessageOutcome, &'static str),
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
     ) {
         let Producer { router, outcomes, .. } = &mut *self.producer;
-        outcomes.record(what, 1, || describe_with_destination(router, route, message));
+        outcomes.record(what, 1, || describe_with_destination(router, message));
     }
 
     /// Counts and logs a dead letter, and returns its user headers: the reason, the intended
-    /// destination and the row's description.
+    /// destination, the row's description and the values that routed it.
     fn count_and_label_dead_letter(
         &mut self,
-        route: &BoundRoute,
-        message: &impl SourceMessage,
+        message: &TransformedMessage<'_, impl SourceMessage>,
         reason: &'static str,
     ) -> Vec<u8> {
-        self.log_first_refusal(route, message, reason, false);
-        self.record_outcome((MessageOutcome::DeadLettered, reason), route, message);
+        self.log_first_refusal(message, reason, false);
+        self.record_outcome((MessageOutcome::DeadLettered, reason), message);
         let (stream, topic) = match reason {
             NO_DESTINATION => (&[][..], &[][..]),
-            _ => self.producer.router.meant(route, message),
+            _ => self.producer.router.names(message.intent()),
         };
         let mut headers = Vec::new();
         write_reason_headers(&mut headers, reason, stream, topic);
-        describe_row(route, message).write_dead_letter_headers(&mut headers);
-        write_source(&mut headers, &self.producer.plan, reason);
-        write_origin(&mut headers, route, message);
-        let Producer { plan, transform_buffers, .. } = &*self.producer;
-        let unmapped = message.has_unmapped_value().then_some(&*transform_buffers.unmapped_value);
-        write_unmapped(&mut headers, plan, route, message.request_headers(), unmapped);
+        describe_row(message).write_dead_letter_headers(&mut headers);
+        write_routing(&mut headers, message, reason);
         headers
     }
 
-    #[inline(always)] // keeps the decoded message in registers
-    fn write_to_record<M: SourceMessage>(
+    /// Writes a message whose rules and transforms have run.
+    #[inline(always)]
+    fn write<M: SourceMessage>(
         &mut self,
-        route: &BoundRoute,
-        mut message: M,
+        message: &mut TransformedMessage<'_, M>,
         dest: DestId,
         choice: KeyChoice,
         more_headers: &[u8],
     ) -> Result<(), M::Error> {
+        let written = self.write_to_record(message, &[], dest, choice, more_headers)?;
+        if written != Written::Added {
+            self.handle_oversized(message, written);
+        }
+        Ok(())
+    }
+
+    /// Writes a message without the columns at the `stripped` indexes, unless it is too large.
+    #[inline(always)] // keeps the decoded message in registers
+    fn write_to_record<M: SourceMessage>(
+        &mut self,
+        message: &mut M,
+        stripped: &[usize],
+        dest: DestId,
+        choice: KeyChoice,
+        more_headers: &[u8],
+    ) -> Result<Written, M::Error> {
         let (id, origin_us) = message.identity();
-        let stamp = self.exactly_once_stamp(&mut message);
-        let written = self.producer.add(
+        let stamp = self.exactly_once_stamp(message);
+        self.producer.add(
             Label { dest, choice, id, origin_us },
             #[inline(always)]
             |out| {
-                message.write_payload(out, route.stripped())?;
+                message.write_payload(out, stripped)?;
                 let payload_end = out.len();
                 message.write_headers(out);
                 out.extend_from_slice(more_headers);
@@ -790,11 +822,7 @@ impl<'a> BatchWriter<'a> {
                 }
                 Ok(out.len() - payload_end)
             },
-        )?;
-        if written != Written::Added {
-            self.handle_oversized(route, message, written);
-        }
-        Ok(())
+        )
     }
 
     #[inline(always)]
@@ -812,71 +840,39 @@ impl<'a> BatchWriter<'a> {
     #[cold]
     fn handle_oversized(
         &mut self,
-        route: &BoundRoute,
-        mut message: impl SourceMessage,
+        message: &mut TransformedMessage<'_, impl SourceMessage>,
         how: Written,
     ) {
+        let reason = Reason::TooLarge.as_str();
         if let Written::Held(dest) = how {
-            self.hold_for_operator(route, dest, &mut message);
+            self.hold_for_operator(dest, message);
         }
         if how == Written::Dropped {
-            self.log_first_refusal(route, &message, Reason::TooLarge.as_str(), true);
-            self.record_outcome(
-                (MessageOutcome::Dropped, Reason::TooLarge.as_str()),
-                route,
-                &message,
-            );
+            self.log_first_refusal(message, reason, true);
+            self.record_outcome((MessageOutcome::Dropped, reason), message);
         }
         if let Written::DeadLetter(dest, size) = how {
             let (id, origin_us) = message.identity();
-            let choice = self.dead_letter_partition(route, &message, dest);
+            let choice = self.dead_letter_partition(message, dest);
             let label = Label { dest, choice, id, origin_us };
             let mut headers = Vec::new();
             message.write_headers(&mut headers);
-            headers.extend(self.count_and_label_dead_letter(
-                route,
-                &message,
-                Reason::TooLarge.as_str(),
-            ));
+            headers.extend(self.count_and_label_dead_letter(message, reason));
             encode_header(&mut headers, "tidegate_size", &size.to_string());
-            if let Some(stamp) = self.exactly_once_stamp(&mut message) {
+            if let Some(stamp) = self.exactly_once_stamp(message) {
                 stamp.write(&mut headers, 0);
             }
-            // The dead letter has only a key and a few hundred bytes of headers, so it always fits
-            // a frame.
+            // The dead letter has only a key and a few kilobytes of headers, so it always fits a
+            // frame.
             let Ok(_) = self.producer.add(label, copy_of(&message.key(), &headers));
         }
     }
 }
 
-fn destination_of_routed(routed: Routed) -> Option<DestId> {
-    match routed {
-        Routed::Destination(dest, _)
-        | Routed::Held(dest, ..)
-        | Routed::Unmatched(dest)
-        | Routed::DeadLetter(dest, _) => Some(dest),
-        Routed::Dropped(_) => None,
+/// Counts the message for the written rule that has matched it, if one has.
+#[inline]
+fn count_rule(outcomes: &mut Outcomes, message: &TransformedMessage<'_, impl SourceMessage>) {
+    if let Some(index) = message.written_rule_index() {
+        outcomes.count_rule(index);
     }
-}
-
-/// Describes a message for an operator, with the values that routed it and the destination that
-/// they selected.
-#[cold]
-fn describe_with_destination(
-    router: &Router,
-    route: &BoundRoute,
-    message: &impl SourceMessage,
-) -> String {
-    let description = describe_row(route, message);
-    let (stream, topic) = router.meant(route, message);
-    match stream.is_empty() && topic.is_empty() {
-        true => description.to_string(),
-        false => format!("{description}, for {}/{}", shortened(stream), shortened(topic)),
-    }
-}
-
-#[cold]
-fn describe_row(route: &BoundRoute, message: &impl SourceMessage) -> RowDescriptionText {
-    let values = message.routed_field().unwrap_or_else(|| route.routing_columns.describe(message));
-    RowDescriptionText { row_label: message.describe(), routing_values: values }
 }

@@ -8,6 +8,7 @@
 mod gateway;
 mod old_server;
 pub(crate) mod payloads;
+mod rules;
 mod sources;
 mod stored;
 mod templates;
@@ -34,7 +35,8 @@ pub const TARGETS: [Target; 9] = [
 
 /// Every target.
 fn targets() -> impl Iterator<Item = Target> {
-    let others: [Target; 2] = [
+    let others: [Target; 3] = [
+        ("routing_rules", rules::rule, rules::rule_seeds),
         ("table_templates", templates::destination, templates::destination_seeds),
         ("iggy_0_8_replies", old_server::replies, old_server::replies_seeds),
     ];

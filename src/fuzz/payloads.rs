@@ -112,7 +112,7 @@ fn messages(route: &BoundRoute, data: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     let mut has_message = !it.is_empty_split();
     while has_message {
-        let payload = SourceMessage::payload(&&mut it).unwrap_or_default().to_vec();
+        let payload = it.payload().unwrap_or_default().to_vec();
         if it.decisions.unreadable_and_refused.is_some() {
             assert_eq!(payload, b"null");
         } else {
@@ -131,10 +131,9 @@ fn routed_by(data: &[u8]) -> Option<Vec<u8>> {
             route,
             Post(data),
             &mut TransformBuffers::default(),
-            |_, outcome| {
-                if let TransformOutcome::Mapped(value) | TransformOutcome::Unmapped(value) = outcome
-                {
-                    found = Some(value.text.to_vec());
+            |transform, outcome| {
+                if let TransformOutcome::Routed(parts, _) = outcome {
+                    found = transform.selectors()[0].and_then(|selector| parts.text(selector));
                 }
             },
         );

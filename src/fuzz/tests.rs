@@ -83,6 +83,11 @@ fn gateway_handshake() {
 }
 
 #[test]
+fn routing_rules() {
+    fuzz("routing_rules");
+}
+
+#[test]
 fn table_templates() {
     fuzz("table_templates");
 }

@@ -27,6 +27,7 @@ pub(crate) mod postgres_poll;
 pub(crate) mod random;
 mod record_size;
 pub(crate) mod reset;
+pub(crate) mod sample;
 pub(crate) mod source;
 pub(crate) mod watcher;
 pub(crate) mod worker_io;

@@ -25,7 +25,7 @@ use crate::config::{
 use crate::control;
 use crate::control::saved::{refuse_routed_entries, routed_start};
 use crate::control::sizing::Sizing;
-use crate::fanout::explain::explain_sample;
+use crate::ingest::sample;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 use crate::status::advice::{AdviceNames, Advisor};
@@ -335,17 +335,18 @@ pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
 
 /// Why a test fails, if it does.
 fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
-    let messages = match explain_sample(&source.delivery, source.rows().as_ref(), &test.sample) {
+    let messages = match sample::explain(source, &test.sample) {
         Ok(explained) => explained,
         Err(error) => return Some(error),
     };
-    let differs = messages.iter().find_map(|(it, _)| Some((it.differs(&test.expect)?, it)));
+    let mut explanations = messages.iter().map(|it| &it.explanation);
+    let differs = explanations.find_map(|it| Some((it.differs(&test.expect)?, it)));
     let (difference, explanation) = differs.or_else(|| {
-        let payloads: Vec<&str> = messages.iter().filter_map(|it| it.1.as_deref()).collect();
+        let payloads: Vec<&str> = messages.iter().filter_map(|it| it.payload.as_deref()).collect();
         let payload = (!payloads.is_empty()).then(|| payloads.join("\n"));
         let expected = test.expect_payload.as_ref().filter(|it| Some(*it) != payload.as_ref())?;
         let seen = payload.as_deref().unwrap_or("none");
-        Some((format!("payload {seen}, expected {expected}"), &messages[0].0))
+        Some((format!("payload {seen}, expected {expected}"), &messages[0].explanation))
     })?;
     Some(format!("{difference}; {}", explanation.why.join("; ")))
 }

@@ -12,6 +12,7 @@ use crate::batch::{FeedId, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_snapshot::*;
+use crate::config::rules::RuleSet;
 pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
 pub(crate) use crate::ingest::source::SourceStatus;
@@ -226,6 +227,8 @@ pub(crate) struct RoutedSnapshot {
     pub stages: Stages,
     pub outlet: ProducerCounters,
     pub outcomes: Outcomes,
+    /// The rules whose messages `outcomes` counts.
+    pub rules: Arc<RuleSet>,
     pub destinations: Vec<DestinationSnapshot>,
     pub topics_acking_from_memory: Vec<TopicName>,
     pub last_error: Arc<str>,

@@ -6,6 +6,7 @@ use super::problem::Problem;
 use super::reason::NUMERIC_NAME;
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
+use crate::config::rules::{DestinationTemplate, NameTemplate, RuleOrigin};
 
 pub(crate) const EXPECTED: &str = "names that are not all digits";
 pub(crate) const DANGER: &str = "Iggy's clients take a name of digits for a numeric id, so a \
@@ -14,13 +15,6 @@ const RENAMES: &str = "this renames the destinations: earlier messages stay wher
                        consumers must move to the new names";
 /// Further destinations are only counted.
 const NAMES_SHOWN: usize = 3;
-
-/// Which names are numeric among those that messages choose.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NumericParts {
-    pub stream: bool,
-    pub topic: bool,
-}
 
 /// Says what is wrong with these destinations, if there are any.
 pub(crate) fn describe(names: &[&TopicName]) -> Option<String> {
@@ -34,59 +28,73 @@ pub(crate) fn describe(names: &[&TopicName]) -> Option<String> {
 pub(crate) fn problem(plan: &DeliveryPlan, names: &[&TopicName]) -> Option<Problem> {
     let detail = describe(names)?;
     let literals = plan.literals();
-    let mut parts = NumericParts::default();
-    for chosen in names.iter().filter(|name| !literals.contains(name)) {
-        let [stream, topic] = chosen.are_numeric();
-        parts.stream |= stream;
-        parts.topic |= topic;
-    }
-    Some(Problem { reason: NUMERIC_NAME, detail, advice: Some(prefix_advice(plan, parts).into()) })
+    let chosen = Vec::from_iter(names.iter().filter(|name| !literals.contains(name)));
+    let numeric_parts = |template: &DestinationTemplate| {
+        let own = chosen.iter().filter(|name| template.can_name(name));
+        own.map(|name| name.are_numeric()).fold([false; 2], |[a, b], [c, d]| [a || c, b || d])
+    };
+    let advice = Some(prefix_advice(plan, numeric_parts).into());
+    Some(Problem { reason: NUMERIC_NAME, detail, advice })
 }
 
-/// The advice to give these `parts` a prefix. Without any, it is about the names in the file.
-pub(crate) fn prefix_advice(plan: &DeliveryPlan, parts: NumericParts) -> String {
-    let routing = &plan.routing;
-    let columns = [&routing.stream_column, &routing.topic_column];
-    let has_numeric_column =
-        parts.stream && columns[0].is_some() || parts.topic && columns[1].is_some();
-    let change = match (&routing.default, &plan.template, plan.value_template()) {
-        (Some(default), ..) if has_numeric_column => {
-            let stream = name_template(columns[0], parts.stream, &default.stream);
-            let topic = name_template(columns[1], parts.topic, &default.topic);
-            let keys = ["stream_column", "topic_column"].into_iter().zip(columns);
-            let keys = Vec::from_iter(keys.filter(|(_, it)| it.is_some()).map(|(key, _)| key));
-            format!(
-                "replace {} by a rule with a prefix: `stream = {stream}` and `topic = {topic}` in \
-                 [[sources.<source>.routing.rules]]",
-                keys.join(" and ")
-            )
-        }
-        (_, Some(template), _) if parts != NumericParts::default() => {
-            let names = template.destination("{schema}", "{table}");
-            let (key, name) =
-                if parts.stream { ("stream", names.stream) } else { ("topic", names.topic) };
-            let name = toml_text(&format!("{key}-{name}"));
+/// The advice for the first rule that gives a numeric name. `numeric_parts` says whether a rule's
+/// stream and its topic are numeric. Without such a rule, it is about the names in the file.
+pub(crate) fn prefix_advice(
+    plan: &DeliveryPlan,
+    numeric_parts: impl Fn(&DestinationTemplate) -> [bool; 2],
+) -> String {
+    let change = plan.rules.all().iter().enumerate().find_map(|(index, rule)| {
+        let template = rule.destination.as_ref()?;
+        let [stream, topic] = numeric_parts(template);
+        let stream = with_prefix(&template.stream, stream, "stream");
+        let topic = with_prefix(&template.topic, topic, "topic");
+        (stream.is_some() || topic.is_some())
+            .then(|| change_of_rule(plan, (index + 1, rule.origin), template, [stream, topic]))
+    });
+    let general = "give each such name a prefix where it is chosen, as in \"tenant-7\"";
+    format!("{}, and <reload>; {RENAMES}", change.as_deref().unwrap_or(general))
+}
+
+/// A name that is numeric and contains a value, with a prefix. A column lends its own name to that.
+fn with_prefix(name: &NameTemplate, is_numeric: bool, usual_prefix: &str) -> Option<String> {
+    let value = name.values().next().filter(|_| is_numeric)?;
+    let column = value.name.column().map(|column| column.strip_suffix("_id").unwrap_or(column));
+    Some(format!("{}-{name}", column.unwrap_or(usual_prefix)))
+}
+
+/// The edit that gives the rule with this number and origin a new stream or topic.
+fn change_of_rule(
+    plan: &DeliveryPlan,
+    (number, origin): (usize, RuleOrigin),
+    template: &DestinationTemplate,
+    [new_stream, new_topic]: [Option<String>; 2],
+) -> String {
+    let key = if new_stream.is_some() { "stream" } else { "topic" };
+    let stream = toml_text(&new_stream.unwrap_or_else(|| template.stream.to_string()));
+    let topic = toml_text(&new_topic.unwrap_or_else(|| template.topic.to_string()));
+    let both = format!("`stream = {stream}` and `topic = {topic}`");
+    let of_transform = plan.route().and_then(|route| route.template.as_ref());
+    match (origin, of_transform) {
+        (RuleOrigin::TableTemplates, _) => {
+            let name = if key == "stream" { stream } else { topic };
             format!("add a prefix: `{key}_template = {name}` in [sources.<source>.routing]")
         }
-        (.., Some(template)) if parts.topic => {
-            let name = toml_text(&format!("topic-{}", template.destination("{value}").topic));
+        (RuleOrigin::ValueTemplate, Some(written)) => {
+            let name = toml_text(&format!("topic-{}", written.topic));
             format!(
                 "add a prefix: `topic_template = {name}` in [sources.<source>.transforms.route]"
             )
         }
-        _ => "give each such name a prefix where it is chosen, as in \"tenant-7\"".to_owned(),
-    };
-    format!("{change}, and <reload>; {RENAMES}")
-}
-
-/// The template of a rule for the name that `column` gives, or else for the `default`, as TOML.
-fn name_template(column: &Option<String>, needs_prefix: bool, default: &str) -> String {
-    toml_text(&match column {
-        Some(column) if needs_prefix => {
-            let prefix = column.strip_suffix("_id").unwrap_or(column);
-            format!("{prefix}-{{column.{column}}}")
+        (RuleOrigin::Columns, _) => {
+            let columns = [&plan.routing.stream_column, &plan.routing.topic_column];
+            let keys = ["stream_column", "topic_column"].into_iter().zip(columns);
+            let keys = Vec::from_iter(keys.filter(|(_, it)| it.is_some()).map(|(key, _)| key));
+            let keys = keys.join(" and ");
+            format!(
+                "replace {keys} by a rule with a prefix: {both} in \
+                 [[sources.<source>.routing.rules]]"
+            )
         }
-        Some(column) => format!("{{column.{column}}}"),
-        None => default.to_owned(),
-    })
+        _ => format!("add a prefix: write {both} in rule {number}"),
+    }
 }

@@ -73,9 +73,13 @@ impl OutcomeCount {
             (_, "too_large") => "<raise-size-limit>",
             (MessageOutcome::DeadLettered, "unreadable") => "",
             (MessageOutcome::DeadLettered, "invalid_name") => {
-                "no allowlist admits such a name, so map these messages to a topic in \
-                 [sources.<source>.transforms.route] and <reload>, then run `tidegate \
+                "no allowlist admits such a name, so give these messages a topic in \
+                 [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
                  dead-letters replay --config <config> --source <source>`"
+            }
+            (MessageOutcome::DeadLettered, "invalid_payload" | "without_payload") => {
+                "no configuration makes a message of such a row, so correct its producer; \
+                 `tidegate dead-letters list --config <config> --source <source>` shows the rows"
             }
             (MessageOutcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
@@ -100,6 +104,9 @@ pub(crate) struct Outcomes {
     entries: Vec<OutcomeCount>,
     /// The losses that the feed has yet to report to the control thread.
     new_losses: LossLedger,
+    /// The messages that each written rule has matched, by its index. A rule that drops a message
+    /// does what was asked, so that message has no entry.
+    rule_counts: Vec<u64>,
     now: UnixMicros,
 }
 
@@ -138,6 +145,25 @@ impl Outcomes {
         }
     }
 
+    /// Counts a message for the written rule with this index.
+    #[inline]
+    pub fn count_rule(&mut self, index: usize) {
+        self.add_to_rule(index, 1);
+    }
+
+    #[inline]
+    fn add_to_rule(&mut self, index: usize, count: u64) {
+        if index >= self.rule_counts.len() {
+            self.rule_counts.resize(index + 1, 0);
+        }
+        self.rule_counts[index] += count;
+    }
+
+    /// The messages that the written rule with this index has matched.
+    pub fn of_rule(&self, index: usize) -> u64 {
+        self.rule_counts.get(index).copied().unwrap_or(0)
+    }
+
     /// Notes that an unknown number of messages, perhaps none, may have been lost.
     pub fn suspect_loss(&mut self, reason: &'static str, cause: &str) {
         self.new_losses.record(Loss::suspected(reason, cause, self.now));
@@ -150,6 +176,9 @@ impl Outcomes {
 
     /// Adds the counts of `other`. The later cause wins.
     pub fn merge(&mut self, other: Outcomes) {
+        for (index, count) in other.rule_counts.into_iter().enumerate() {
+            self.add_to_rule(index, count);
+        }
         for new in other.entries {
             let entry = self.entry(new.outcome, new.reason);
             entry.count = entry.count.saturating_add(new.count);

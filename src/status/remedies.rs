@@ -134,7 +134,8 @@ fn set_default(plan: &DeliveryPlan) -> String {
     }
     let (table, stream) = match plan.route() {
         Some(route) => ("transforms.route", route.default_stream.as_deref()),
-        None => ("routing", None),
+        // The rules that name no stream share the default stream, so it must stay as it is.
+        None => ("routing", plan.rules.default_stream.as_deref()),
     };
     let to = TopicName::new(stream.unwrap_or(&plan.key), "unmatched");
     let set =

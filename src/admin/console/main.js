@@ -107,6 +107,7 @@ function draw() {
   drawRows("#partitions", views.partitions, source.feeds.length > 0 && source.feeds);
   const snapshots = source.capture?.snapshots.tables;
   drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
+  drawRows("#rules", views.rules, (source.capture ?? source.routed)?.routing.rules);
   const destinationsView = (rows, filter) => views.destinations(rows, filter, source);
   drawRows("#destinations", destinationsView, destinations.key === source.key && destinations.rows);
 }

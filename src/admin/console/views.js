@@ -239,6 +239,14 @@ function destinationState(row, source) {
   return row.waiting_groups > 0 && source.status !== "Running" ? badge("idle", "Waiting") : badge("good", "Ready");
 }
 
+export function rules(rows, filter) {
+  return bounded([
+    ["Rule", "number", (it) => count(it.rule)],
+    ["Action", "name", (it) => name(it.action)],
+    ["Matched", "number", (it) => count(it.messages)],
+  ], rows, filter, (it) => [it.rule, it.action], "in their order");
+}
+
 export function destinations(rows, filter, source) {
   const routed = [
     ["State", "", (row) => destinationState(row, source)],

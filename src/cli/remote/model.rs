@@ -285,6 +285,16 @@ pub(super) struct Routed {
 pub(super) struct Routing {
     /// The destinations that ack messages before they are on disk.
     pub not_durable: Vec<Topic>,
+    pub rules: Vec<Rule>,
+}
+
+/// A routing rule, with the messages that it has matched.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Rule {
+    pub rule: u64,
+    pub action: Text,
+    pub messages: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

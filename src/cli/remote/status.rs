@@ -19,6 +19,8 @@ use crate::status::reason::{CUT_OVER, UPSTREAM_ONE_NODE};
 
 /// The partitions, destinations or snapshots that are printed.
 const MAX_DETAILS: usize = 50;
+/// The routing rules that are printed for each source, unless one source was asked for.
+const MAX_RULES: usize = 10;
 
 /// The arguments of `status`.
 #[derive(Debug, Args)]
@@ -95,7 +97,8 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
         Some(_) => snapshots::table(sources, MAX_DETAILS),
         None => snapshots::overview(sources),
     };
-    let shown = [with_directions(status, sources), tables::backlogs(sources), snapshots];
+    let rules = tables::rules(sources, if details.is_some() { MAX_DETAILS } else { MAX_RULES });
+    let shown = [with_directions(status, sources), tables::backlogs(sources), snapshots, rules];
     let block = |it: TextTable| {
         (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
     };

@@ -172,6 +172,23 @@ pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
     TextTable { head, rows: by_relevance(destinations).into_iter().map(row).collect() }
 }
 
+/// The routing rules of these sources, up to `max_rows` of each.
+pub(super) fn rules(sources: &[Source], max_rows: usize) -> TextTable {
+    let mut rows = Vec::new();
+    for source in sources {
+        let rules = source.routed().map_or(&[][..], |routed| &routed.routing.rules);
+        let key = source.key.to_string();
+        rows.extend(rules.iter().take(max_rows).map(|it| {
+            vec![key.clone(), it.rule.to_string(), it.action.to_string(), it.messages.to_string()]
+        }));
+        if rules.len() > max_rows {
+            let more = format!("{} more rules; --json shows all", rules.len() - max_rows);
+            rows.push(vec![key, String::new(), more, String::new()]);
+        }
+    }
+    TextTable { head: &["SOURCE", "RULE", "ACTION", "MATCHED"], rows }
+}
+
 pub(super) fn shards(report: &Report) -> TextTable {
     let rows = report.shards.iter().map(|it| {
         vec![

@@ -319,7 +319,8 @@ fn a_key_is_masked_until_it_is_described() {
 fn keys_with_the_name_of_a_secret_are_described_as_secrets() {
     let words =
         Regex::new("password|secret|token|auth|credential|_key$|connection|url|dsn").unwrap();
-    let is_secret = |name: &str| words.is_match(name) && name != "token_header";
+    let is_secret =
+        |name: &str| words.is_match(name) && !["token_header", "partition_key"].contains(&name);
     for (name, key) in TABLES.values().flatten().filter(|(name, _)| is_secret(name)) {
         let is_shown = |it: &ValueType| {
             matches!(it, ValueType::Text(StringDisplay::Resolved | StringDisplay::AsWritten))

@@ -1,4 +1,4 @@
-//! Finds what else a reload changes when it gives a source a dead-letter topic, or takes one away.
+//! Finds what a reload changes for messages that the operator did not have in mind. For example,
 //! `on_admission_failure` reads like a policy for refused messages, but also decides which
 //! messages are refused.
 
@@ -17,6 +17,8 @@ pub(crate) enum SideEffect {
     NoWaiting(OnAdmissionFailure),
     /// The default of `max_destinations` depends on the policy.
     LowerCap { from: u32, to: u32 },
+    /// The rule with this number has no condition, and drops.
+    DropsAll(usize),
     /// This is no longer the source's dead-letter topic.
     TopicLeft(TopicName),
 }
@@ -28,7 +30,15 @@ pub(super) fn between(old: &RoutedPlan, new: Option<&RoutedPlan>) -> Vec<SideEff
     let topic = new.and_then(|new| new.delivery.routing.admission.dead_letter.as_ref());
     let left = was.dead_letter.clone().filter(|former| Some(former) != topic);
     effects.extend(left.map(SideEffect::TopicLeft));
+    let drops_all =
+        new.and_then(rule_that_drops_all).filter(|_| rule_that_drops_all(old).is_none());
+    effects.extend(drops_all.map(SideEffect::DropsAll));
     effects
+}
+
+fn rule_that_drops_all(plan: &RoutedPlan) -> Option<usize> {
+    let mut rules = plan.delivery.rules.written().iter();
+    Some(rules.position(|rule| rule.conditions.is_empty() && rule.destination.is_none())? + 1)
 }
 
 fn of_policy(was: &AdmissionPlan, new: &RoutedPlan) -> Vec<SideEffect> {
@@ -83,6 +93,11 @@ impl fmt::Display for SideEffect {
                 "a message whose topic keeps failing (an open circuit breaker) or exceeds \
                  max_destinations now {}, and later ones overtake it; before, it waited",
                 fate(policy)
+            ),
+            SideEffect::DropsAll(number) => write!(
+                f,
+                "rule {number} has no condition, so it drops every message that no earlier rule \
+                 takes"
             ),
             SideEffect::LowerCap { from, to } => write!(
                 f,

@@ -14,7 +14,7 @@ use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
     OnMissingDestination, TopicDefaults,
 };
-use crate::config::selection::NamePattern;
+use crate::config::rules;
 use crate::config::sources::{checked_pattern, policy};
 use crate::config::transforms::route_table;
 use crate::config::value;
@@ -37,23 +37,9 @@ impl DeliveryPlan {
     }
 
     fn can_name(&self, to: &TopicName) -> bool {
-        let routing = &self.routing;
-        if routing.bound.is_some() || self.route().is_some() {
-            return self.can_name_after_value(to);
-        }
-        if let Some(template) = &self.template {
-            let pattern = template.destination("*", "*");
-            return NamePattern::text_matches(&pattern.stream, &to.stream)
-                && NamePattern::text_matches(&pattern.topic, &to.topic);
-        }
-        if !self.has_tables {
-            // Of the other sources, only a plug-in names its destinations itself.
-            return self.copies.is_empty() && self.by_prefix.is_empty();
-        }
-        routing.default.as_ref().is_some_and(|default| {
-            (routing.stream_column.is_some() || to.stream == default.stream)
-                && (routing.topic_column.is_some() || to.topic == default.topic)
-        })
+        let mut templates = self.rules.all().iter().filter_map(|it| it.destination.as_ref());
+        self.names_destinations
+            || templates.any(|it| it.values().next().is_some() && it.can_name(to))
     }
 
     /// Whether `max_destinations` may be a default that falls if `on_admission_failure` is changed.
@@ -67,6 +53,7 @@ impl DeliveryPlan {
 /// Whether a template of the `source` names its topics.
 fn has_template(source: &Section<'_>, routing: &Section<'_>) -> bool {
     super::template::is_set(routing)
+        || rules::read::has_template(routing)
         || route_table(source).is_some_and(|route| route.has("topic_template"))
 }
 

@@ -3,6 +3,7 @@
 //! row, or that remove the row's key from it.
 
 use crate::config::reader::{Section, words};
+use crate::config::rules::read::rule_tables;
 use crate::config::{
     AvroType, DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, OnRowMoved, Operations,
     PayloadEncoding, Selector, Transform,
@@ -21,12 +22,13 @@ pub(crate) struct ChangeOptions {
     pub truncates_every_partition: bool,
     /// Whether a row can have several messages and no partition key keeps them in order.
     pub lacks_partition_key: bool,
-    /// The columns that the `route` transform reads, as the payload or the headers name them.
+    /// The columns that routing reads in the payload or the headers, as those name them.
     pub route_columns: Vec<String>,
 }
 
 impl DeliveryPlan {
-    /// Whether the `route` transform places a DELETE by the values of the deleted row.
+    /// Whether the written rules or the `route` transform place a DELETE by the values of the
+    /// deleted row.
     pub(crate) fn routes_deletes_by_old_row(&self) -> bool {
         self.on_row_moved == OnRowMoved::DeleteOld
             && self.can_route_by_old_row(self.changes.has_row_headers)
@@ -36,7 +38,7 @@ impl DeliveryPlan {
     /// ignores that key. Such a configuration keeps its messages unless it sets `row_headers`.
     fn can_route_by_old_row(&self, has_row_headers: bool) -> bool {
         let has_key = self.partition_key().is_some() && has_row_headers;
-        (self.route().is_some() || has_key) && !self.splits()
+        (self.route().is_some() || has_key || !self.rules.written().is_empty()) && !self.splits()
     }
 
     /// The setting that gives each row a partition key, as advice.
@@ -85,77 +87,116 @@ fn row_fields(dialect: Dialect) -> [&'static str; 2] {
     if dialect == Dialect::Debezium { ["after", "before"] } else { ["data", "old_data"] }
 }
 
-/// Checks that the `route` transform can send a DELETE after its row. Returns the columns that it
-/// reads, which the replica identity must have.
+/// Checks that the rules and the `route` transform can send a DELETE after its row. Returns the
+/// columns that they read in the payload or the headers, which the replica identity must have.
 fn check_route(
     section: &Section<'_>,
     plan: &DeliveryPlan,
     envelope: &EnvelopePlan,
     has_row_headers: bool,
 ) -> Vec<String> {
-    let can_route_by_old_row = plan.can_route_by_old_row(has_row_headers);
-    let table = section.table_or_empty("transforms").table_or_empty("route");
-    let [new, old] = row_fields(plan.dialect);
-    let expected = "one place for all changes of a row";
-    let mut columns = Vec::new();
+    let check = DeleteCheck { plan, envelope, has_row_headers };
+    let route = section.table_or_empty("transforms").table_or_empty("route");
+    let of_rules = |unwrapped: &[&str]| {
+        let mut checked = Vec::new();
+        let mut columns = Vec::new();
+        for (rule, table) in plan.rules.written().iter().zip(rule_tables(section)) {
+            for selector in rule.values().filter_map(|value| value.name.selector()) {
+                if !checked.contains(&selector) {
+                    checked.push(selector);
+                    columns.extend(check.column_of(&table, unwrapped, selector, false));
+                }
+            }
+        }
+        columns
+    };
+    let has_rules = !plan.rules.written().is_empty();
+    let mut columns = if has_rules && !plan.splits() { of_rules(&[]) } else { Vec::new() };
     let mut unwrapped = Vec::new();
     for transform in &plan.transforms {
-        if let Transform::Split(path)
-        | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) = transform
-        {
-            unwrapped.extend(path.iter().map(String::as_str));
+        match transform {
+            Transform::Split(path)
+            | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
+                unwrapped.extend(path.iter().map(String::as_str));
+            }
+            Transform::Rules => columns.extend(of_rules(&unwrapped)),
+            _ => {}
         }
         for selector in transform.selectors().into_iter().flatten() {
-            let path: Vec<&str> = match selector {
-                Selector::Header(name) => vec![name.as_str()],
-                Selector::Field(path) => {
-                    unwrapped.iter().copied().chain(path.iter().map(String::as_str)).collect()
-                }
-            };
-            let is_header = selector.header().is_some();
-            let is_record = *envelope == EnvelopePlan::Record && !is_header;
-            let is_column = |name: &str| match is_header {
-                true => plan.columns.headers.iter().any(|it| it.eq_ignore_ascii_case(name)),
-                false => *envelope == EnvelopePlan::Flat,
-            };
-            match path[..] {
-                [name, ..] if is_column(name) => columns.push(name.to_owned()),
-                // Without metadata, Iggy's envelope nests the row in a second field `data`.
-                ["data", "data", column, ..] | ["data", column, ..]
-                    if is_record && plan.dialect == Dialect::Iggy =>
-                {
-                    columns.push(column.to_owned());
-                }
-                [field, column, ..] if is_record && field == new => {
-                    columns.push(column.to_owned());
-                    let seen = format!("a DELETE has no {selector}, and so misses its row's place");
-                    let advice = match (plan.splits(), can_route_by_old_row) {
-                        (true, _) => "remove split, or leave DELETE out of capture_operations",
-                        (_, true) => "set on_row_moved = \"delete_old\" in the source's routing",
-                        _ => "set row_headers = true, and routing.on_row_moved = \"delete_old\"",
-                    };
-                    if plan.on_row_moved != OnRowMoved::DeleteOld || !can_route_by_old_row {
-                        table.warn_here(words(seen, expected, advice));
-                    }
-                }
-                [field, ..] if is_record && field == old => {
-                    let seen = format!("an INSERT has no {selector}, so a DELETE goes elsewhere");
-                    let advice = format!("read {new}, and set on_row_moved = \"delete_old\"");
-                    table.warn_here(words(seen, expected, advice));
-                }
-                [name]
-                    if PARTS_OF_A_CHANGE.contains(&name)
-                        && plan.route().is_some()
-                        && plan.on_row_moved == OnRowMoved::DeleteOld =>
-                {
-                    let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
-                    table.fail_here(words(seen, expected, "remove on_row_moved"));
-                }
-                _ => {}
-            }
+            let only_gives_key = plan.route().is_none();
+            columns.extend(check.column_of(&route, &unwrapped, selector, only_gives_key));
         }
     }
     columns
+}
+
+/// The settings that decide where a capture's DELETE goes.
+struct DeleteCheck<'p> {
+    plan: &'p DeliveryPlan,
+    envelope: &'p EnvelopePlan,
+    has_row_headers: bool,
+}
+
+impl DeleteCheck<'_> {
+    /// The column that `selector` reads, if it reads one, in a payload that was `unwrapped` along
+    /// this path. If a DELETE would miss its row's place, that is a finding at `table`.
+    fn column_of(
+        &self,
+        table: &Section<'_>,
+        unwrapped: &[&str],
+        selector: &Selector,
+        only_gives_key: bool,
+    ) -> Option<String> {
+        let DeleteCheck { plan, envelope, has_row_headers } = *self;
+        let can_route_by_old_row = plan.can_route_by_old_row(has_row_headers);
+        let deletes_old = plan.on_row_moved == OnRowMoved::DeleteOld;
+        let [new, old] = row_fields(plan.dialect);
+        let expected = "one place for all changes of a row";
+        let path: Vec<&str> = match selector {
+            Selector::Header(name) => vec![name.as_str()],
+            Selector::Field(path) => {
+                unwrapped.iter().copied().chain(path.iter().map(String::as_str)).collect()
+            }
+        };
+        let is_header = selector.header().is_some();
+        let is_record = *envelope == EnvelopePlan::Record && !is_header;
+        let is_column = |name: &str| match is_header {
+            true => plan.columns.headers.iter().any(|it| it.eq_ignore_ascii_case(name)),
+            false => *envelope == EnvelopePlan::Flat,
+        };
+        match path[..] {
+            [name, ..] if is_column(name) => return Some(name.to_owned()),
+            // Without metadata, Iggy's envelope nests the row in a second field `data`.
+            ["data", "data", column, ..] | ["data", column, ..]
+                if is_record && plan.dialect == Dialect::Iggy =>
+            {
+                return Some(column.to_owned());
+            }
+            [field, column, ..] if is_record && field == new => {
+                let seen = format!("a DELETE has no {selector}, and so misses its row's place");
+                let advice = match (plan.splits(), can_route_by_old_row) {
+                    (true, _) => "remove split, or leave DELETE out of capture_operations",
+                    (_, true) => "set on_row_moved = \"delete_old\" in the source's routing",
+                    _ => "set row_headers = true, and routing.on_row_moved = \"delete_old\"",
+                };
+                if !deletes_old || !can_route_by_old_row {
+                    table.warn_here(words(seen, expected, advice));
+                }
+                return Some(column.to_owned());
+            }
+            [field, ..] if is_record && field == old => {
+                let seen = format!("an INSERT has no {selector}, so a DELETE goes elsewhere");
+                let advice = format!("read {new}, and set on_row_moved = \"delete_old\"");
+                table.warn_here(words(seen, expected, advice));
+            }
+            [name] if PARTS_OF_A_CHANGE.contains(&name) && !only_gives_key && deletes_old => {
+                let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
+                table.fail_here(words(seen, expected, "remove on_row_moved"));
+            }
+            _ => {}
+        }
+        None
+    }
 }
 
 /// Warns if a transform removes the field of the record in which a DELETE has its row.

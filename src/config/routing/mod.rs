@@ -19,6 +19,7 @@ use super::routed::DeliveryPlan;
 use super::routing_plan::{
     AdmissionPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan, TopicDefaults,
 };
+use super::rules::read::has_rules;
 use super::sources::postgres_cdc::{column, parse_table};
 use super::sources::{checked_name, read_topic};
 use super::transforms::route_table;
@@ -54,8 +55,8 @@ pub(super) const NAMING_KEYS: &[&str] = &[
     "topic_template",
 ];
 const BOUND_EXAMPLE: &str = "write stream = \"…\" and topic = \"…\" in the source, or a table \
-                             [sources.<name>.routing] with topic_column or by_table";
-const ROUTE_EXAMPLE: &str = "[sources.<name>.transforms.route] with topic_field and mapping";
+                             [sources.<name>.routing] with topic_column or rules";
+const ROUTE_EXAMPLE: &str = "[[sources.<name>.routing.rules]] with topic = \"{field.type}\"";
 
 /// The routing of a source whose messages have neither a table nor columns; `None` if it has
 /// errors.
@@ -64,13 +65,16 @@ pub(super) fn read_payload_routing(section: &Section<'_>) -> Option<RoutingPlan>
     if route_table(section).is_some() {
         return read_table(section, &routing, None);
     }
-    let expected = "stream and topic for one destination, or a route transform";
-    if let Some(key) = DERIVING_KEYS.iter().find(|key| routing.has(key)) {
+    let expected = "stream and topic for one destination, or rules";
+    let has_rules = has_rules(section);
+    let mut of_rows =
+        DERIVING_KEYS.iter().filter(|key| !(has_rules && key.starts_with("default_")));
+    if let Some(key) = of_rows.find(|key| routing.has(key)) {
         let advice = format!("remove the key; to route by a field, write {ROUTE_EXAMPLE}");
         routing.fail(key, words("the source has no columns or tables", expected, advice));
         return None;
     }
-    if !DESTINATION_KEYS.iter().any(|key| section.has(key)) {
+    if !has_rules && !DESTINATION_KEYS.iter().any(|key| section.has(key)) {
         let advice = format!("write stream = \"…\" and topic = \"…\", or {ROUTE_EXAMPLE}");
         section.fail("stream", words("no destination is configured", expected, advice));
         return None;
@@ -90,7 +94,7 @@ pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> 
         routing.fail(key, words("the source has no columns or tables", expected, "remove the key"));
         return None;
     }
-    let default = read_defaults(&routing, false);
+    let default = read_defaults(&routing, has_rules(section));
     let topic_defaults = read_topic_defaults(&routing);
     let admission = read_admission(section, &routing);
     let missing = read_missing(&routing, &routing);
@@ -124,9 +128,12 @@ pub(super) fn read_routing(
     read_table(section, &routing_table(section)?, tables)
 }
 
-/// Adds the default destination of a route transform to the routing, and checks the destinations of
-/// the transform against admission.
-pub(super) fn complete_with_route(section: &Section<'_>, plan: &mut DeliveryPlan) {
+/// Derives the source's rules from its keys, and checks their destinations against admission.
+pub(super) fn complete(section: &Section<'_>, plan: &mut DeliveryPlan) {
+    plan.update_rules();
+    if has_rules(section) && plan.route().is_none() {
+        check_cap(&section.table_or_empty("routing"), &plan.routing, plan.literals().len());
+    }
     let (Some(route), Some(table)) = (plan.route(), route_table(section)) else { return };
     let routing = section.table_or_empty("routing");
     plan.routing.default = route.default.clone();
@@ -158,8 +165,8 @@ fn read_table(
         Some(_) => refuse_next_to_route(section, routing).map(|()| Some(None))?,
         None => read_bound(section, routing),
     };
-    let has_prefixes = prefixes::is_listed(section);
-    let defaults = read_defaults(routing, has_prefixes);
+    let names_topics = prefixes::is_listed(section) || has_rules(section);
+    let defaults = read_defaults(routing, names_topics);
     let topic_defaults = read_topic_defaults(routing);
     let keys = read_partitioning(routing, &topic_defaults);
     let by_table = read_by_table(routing);
@@ -190,7 +197,7 @@ fn read_table(
         on_missing_destination: missing?,
         startup_prewarm_deadline: prewarm,
     };
-    // The destinations of a route transform are checked by `complete_with_route`.
+    // The destinations of a route transform are checked by `complete`.
     if route.is_none() {
         if tables.is_some() {
             record_row_defaults(routing, &plan);
@@ -198,8 +205,10 @@ fn read_table(
         check_strip(routing, &plan);
         check_missing(routing, &plan, "the routing");
         check_admitted(section, routing, &plan);
-        check_cap(routing, &plan, plan.literals().len());
-        let is_open_ended = has_prefixes || template::is_set(routing);
+        if !has_rules(section) {
+            check_cap(routing, &plan, plan.literals().len());
+        }
+        let is_open_ended = names_topics || template::is_set(routing);
         reachability::warn(routing, &plan, &by_table, tables, is_open_ended);
     }
     Some(plan)
@@ -253,6 +262,7 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
     let naming = NAMING_KEYS.iter().find(|key| routing.has(key));
     match (section.has(stream), section.has(topic), naming) {
         (false, false, Some(_)) => Some(None),
+        (false, false, None) if has_rules(section) => Some(None),
         (false, false, None) => {
             let seen = "no destination is configured";
             let expected = "stream and topic for one destination, or a routing";
@@ -279,9 +289,9 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
     }
 }
 
-/// A routing column needs a default for rows that have no value in it. Logical messages need only
-/// a stream.
-fn read_defaults(routing: &Section<'_>, has_prefixes: bool) -> Option<Option<TopicName>> {
+/// A routing column needs a default for rows that have no value in it. Logical messages and rules
+/// name their topics, so a source with `names_topics` may have only a default stream.
+fn read_defaults(routing: &Section<'_>, names_topics: bool) -> Option<Option<TopicName>> {
     let has = |key| routing.has(key);
     let column = ["topic_column", "stream_column"].into_iter().find(|key| has(key));
     let mut complete = true;
@@ -290,7 +300,7 @@ fn read_defaults(routing: &Section<'_>, has_prefixes: bool) -> Option<Option<Top
             _ if has(key) => continue,
             Some(_) if has(own) => format!("{own} without {key}"),
             Some(column) => format!("{column} without {key}, and no {own} either"),
-            None if has("default_topic") || has("default_stream") && !has_prefixes => {
+            None if has("default_topic") || has("default_stream") && !names_topics => {
                 let other = if key == "default_topic" { "default_stream" } else { "default_topic" };
                 format!("{other} without {key}")
             }

@@ -34,18 +34,21 @@ pub(in crate::config) fn read(
     if routing.choice(KEY, &choices) != Some(OnRowMoved::DeleteOld) {
         return OnRowMoved::UpdateOnly;
     }
+    let has_rules = !plan.rules.written().is_empty();
     let rules = &plan.routing;
     let columns = [&rules.topic_column, &rules.stream_column, &rules.partition_key_column];
     if !sees_updates {
         let seen = "\"delete_old\" for a source that never sees the old row of an UPDATE";
         let advice = "remove the key, or capture the table with that kind";
         routing.fail(KEY, words(seen, "kind = \"postgres_cdc\"", advice));
-    } else if plan.route().is_some() && plan.splits() {
-        let seen = "\"delete_old\" next to transforms.route and split, which divides a row";
+    } else if (plan.route().is_some() || has_rules) && plan.splits() {
+        let chooser = if has_rules { "rules" } else { "transforms.route" };
+        let seen = format!("\"delete_old\" next to {chooser} and split, which divides a row");
         let advice = "remove split, or remove the key";
         routing.fail(KEY, words(seen, "one place for each row", advice));
     } else if columns.iter().all(|it| it.is_none())
         && rules.partition_by != PartitionBy::Identity
+        && !has_rules
         && plan.route().is_none()
         && plan.partition_key().is_none()
         && !section.has("row_headers")

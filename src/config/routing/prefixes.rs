@@ -83,6 +83,7 @@ pub(in crate::config) fn route(section: &Section<'_>, plan: &mut DeliveryPlan, l
             (None, None, Some(stream)) if name_problem(prefix).is_none() => {
                 Some(TopicName::new(stream, prefix))
             }
+            _ if !plan.rules.written().is_empty() => None,
             _ => {
                 let seen = format!("the prefix {:?} has no destination", short(prefix));
                 let expected = "routing.default_stream, and a prefix that is a topic's name";

@@ -19,7 +19,7 @@ pub(super) fn warn(
     is_open_ended: bool,
 ) {
     warn_tables(plan, by_table, tables);
-    // Logical messages and templates reach further destinations, which are not known yet.
+    // Rules, logical messages and templates reach further destinations, which are not known yet.
     if !is_open_ended {
         warn_default(routing, plan, tables);
         warn_entries(routing, plan, |entry| is_reachable(plan, entry));
@@ -49,10 +49,15 @@ pub(super) fn warn_route(routing: &Section<'_>, table: &Section<'_>, plan: &Deli
     }
     // The entries of a mapping that is not fetched yet may reach anything.
     if route.url.is_none() {
-        let named = || plan.targets().chain(&route.default);
+        let destinations = plan.rules.all().iter().filter_map(|rule| rule.destination.as_ref());
+        let named = Vec::from_iter(destinations.map(|destination| destination.pattern()));
         warn_entries(routing, &plan.routing, |entry| {
-            named().any(|to| entry.covers(&to.stream, &to.topic))
-                || route.template.as_ref().is_some_and(|template| template.can_reach(entry))
+            let meets = |listed: &Option<String>, name: &str| {
+                NamePattern::new(listed.as_deref().unwrap_or("*")).overlaps(&NamePattern::new(name))
+            };
+            named
+                .iter()
+                .any(|to| meets(&entry.stream, &to.stream) && meets(&entry.topic, &to.topic))
         });
     }
 }

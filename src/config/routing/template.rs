@@ -25,6 +25,11 @@ impl TableTemplate {
         TopicName::new(&fill(&self.stream, schema, table), &fill(&self.topic, schema, table))
     }
 
+    /// The templates of the stream and of the topic.
+    pub fn texts(&self) -> [&str; 2] {
+        [&self.stream, &self.topic]
+    }
+
     fn has(&self, placeholder: &str) -> bool {
         self.stream.contains(placeholder) || self.topic.contains(placeholder)
     }

@@ -17,7 +17,9 @@ use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
 use crate::config::routed::Dialect;
 use crate::config::value::show_duration;
-use crate::config::{DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routing, transforms};
+use crate::config::{
+    DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routing, rules, transforms,
+};
 
 /// More batches than any buffer budget holds would be a typing error.
 const MAX_IN_FLIGHT_BATCHES: u32 = 4096;
@@ -49,14 +51,17 @@ pub(super) fn read(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Opt
     section.refuse_unknown(kind);
     let takes = |key| keys::names(kind).contains(&key);
     let has_tables = takes("tables");
+    let rules = rules::read::read(section, kind);
     let columns = match has_tables {
-        true => Arc::new(column_rules::read(section, routing.as_ref())),
+        true => Arc::new(column_rules::read(section, routing.as_ref(), rules.as_ref())),
         false => Arc::default(),
     };
     let transforms = transforms::read(section);
-    let plan = read_settings(table, routing).map(|plan| {
-        let mut plan = DeliveryPlan { transforms, has_tables, columns, ..plan };
-        routing::complete_with_route(section, &mut plan);
+    let plan = read_settings(table, routing).zip(rules).map(|(plan, rules)| {
+        let rules = Arc::new(rules);
+        let mut plan = DeliveryPlan { rules, transforms, has_tables, columns, ..plan };
+        routing::complete(section, &mut plan);
+        rules::advice::warn_of_filter_by_admission(section, &plan);
         routing::admission::warn_of_drops(section, &plan);
         plan.on_row_moved = routing::moves::read(section, &plan, takes("capture_operations"));
         plan
@@ -111,8 +116,12 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         on_row_moved: OnRowMoved::UpdateOnly,
         changes: Default::default(),
         columns: Arc::default(),
+        rules: Arc::default(),
         transforms: Vec::new(),
         has_tables: false,
+        has_columns_in_payload: false,
+        removes_rows: false,
+        names_destinations: false,
         has_forms: false,
         template: None,
         is_keyed: false,

@@ -145,19 +145,25 @@ fn read_basic_auth(table: &Section<'_>) -> Option<AdminToken> {
     Some(AdminToken::new(joined.expose()))
 }
 
-/// The headers that the route transform names, and the one that tells a form.
+/// The headers that the rules and the route transform name, and the one that tells a form.
 fn read_routing_headers(
     section: &Section<'_>,
     delivery: Option<&DeliveryPlan>,
     token_header: Option<&HeaderName>,
 ) -> Vec<HeaderName> {
-    if delivery.is_none_or(|it| it.route().is_none() && it.partition_key().is_none()) {
-        return Vec::new();
-    }
+    let reads_requests = |it: &&DeliveryPlan| {
+        it.route().is_some() || it.partition_key().is_some() || !it.rules.written().is_empty()
+    };
+    let Some(delivery) = delivery.filter(reads_requests) else { return Vec::new() };
+    let routing = section.table_or_empty("routing");
+    let of_rules = delivery.rules.written_headers().filter_map(|name| {
+        let text = ExpandedText { value: name.to_owned(), shown: name.to_owned() };
+        published_header(&routing, "rules", &text, token_header)
+    });
     let route = section.table_or_empty("transforms").table_or_empty("route");
     let named = ["topic_header", "partition_key_header"].into_iter();
     let name = |key| published_header(&route, key, &route.text(key)?, token_header);
-    named.filter_map(name).chain([CONTENT_TYPE]).collect()
+    named.filter_map(name).chain(of_rules).chain([CONTENT_TYPE]).collect()
 }
 
 /// Refuses a path that other machines can write to without a token or a signature.

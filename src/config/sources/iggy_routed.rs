@@ -16,6 +16,7 @@ use crate::config::MaxConnections;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, words};
 use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
+use crate::config::rules::read::has_rules;
 use crate::config::transforms::route_table;
 use crate::config::{
     ClusterPlan, DeliveryPlan, InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired,
@@ -76,8 +77,10 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let section = table.section;
     refuse_mirror_keys(section)?;
     let from = read_cluster_key(section, "from", table.clusters);
-    let keeps_topics =
-        route_table(section).is_none() && !DESTINATION_KEYS.iter().any(|key| section.has(key));
+    let has_default = has_rules(section) && section.table_or_empty("routing").has("default_stream");
+    let keeps_topics = route_table(section).is_none()
+        && !has_default
+        && !DESTINATION_KEYS.iter().any(|key| section.has(key));
     let topics = read_topics(section, keeps_topics);
     let (initial_offset, time) = read_start(section).unwrap_or((InitialOffset::Earliest, None));
     let poll_interval = section.interval_or("poll_interval", Duration::from_millis(50));
@@ -163,7 +166,7 @@ fn refuse_renames(section: &Section<'_>, keys: [&str; 2]) {
         section.record(key, Used::Nothing);
         if section.has(key) {
             let seen =
-                format!("{key} next to transforms.route, or to the source's stream and topic");
+                format!("{key} next to transforms.route, default_stream or the source's stream");
             let expected = "one place that says where messages go";
             section.fail(key, words(seen, expected, "remove the key"));
         }

@@ -32,6 +32,7 @@ use super::mirror_options::MirrorOptions;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
 use super::reader::{FindingText, Section, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
+use super::rules;
 use super::value::{show_duration, show_size};
 use crate::batch::{SourceKey, TopicName};
 
@@ -166,11 +167,14 @@ pub(super) fn read(
         require_kind(&section, KINDS.iter().map(|kind| kind.0));
         sources.imports.extend(import::read(&section).map(|path| (key.into(), path)));
         match section.choice("kind", &kinds).map(|kind| variant(kind, &section)) {
+            Some((_, Some(_))) if rules::advice::refuse_mixed_keys(&section) => {}
             Some((kind, Some(read))) => {
                 let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
-                if let Some((delivery, source)) = read(&table).filter(|_| named) {
+                if let Some((mut delivery, source)) = read(&table).filter(|_| named) {
+                    delivery.update_rules();
                     let plan = RoutedPlan { kind, delivery: Arc::new(delivery), source };
                     super::transforms::lint::warn(&section, &plan);
+                    rules::lint::check(&section, &plan);
                     let path = section.path().to_owned();
                     let at = section.at();
                     sources.routed.push(LocatedRouted { plan, path, at });

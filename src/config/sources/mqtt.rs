@@ -299,7 +299,9 @@ fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
 fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[Subscription]) {
     let routing = &delivery.routing;
     let has_route = delivery.route().is_some();
-    let has_fallback = has_route || routing.bound.is_some() || routing.default.is_some();
+    let has_rules = delivery.rules.written().iter().any(|rule| rule.destination.is_some());
+    let has_fallback =
+        has_route || has_rules || routing.bound.is_some() || routing.default.is_some();
     let entries = section.table_array("subscriptions", EXAMPLE).unwrap_or_default();
     for (entry, Subscription { filter, to, .. }) in entries.iter().zip(all) {
         match to {
@@ -307,7 +309,7 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
             None => entry.fail_here(words(
                 "nothing says where its messages go",
                 "a destination",
-                "add stream and topic to this entry or to the source, or a route transform",
+                "add stream and topic to this entry or to the source, or write routing rules",
             )),
             Some(_) if has_route => entry.fail_here(words(
                 "stream and topic next to transforms.route",

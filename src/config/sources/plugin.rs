@@ -81,7 +81,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         max_poll_bytes,
         resets_state,
     };
-    Some((delivery, SourcePlan::Plugin(Arc::new(plan))))
+    let names_destinations = delivery.routing.bound.is_none() && delivery.route().is_none();
+    Some((DeliveryPlan { names_destinations, ..delivery }, SourcePlan::Plugin(Arc::new(plan))))
 }
 
 fn read_path(section: &Section<'_>) -> Option<PathBuf> {

@@ -14,7 +14,7 @@ use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
     CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    RoutingPlan, TableName, TableSelection,
+    TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -31,11 +31,13 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let operations = read_operations(section, dialect != Dialect::Own);
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
-    let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), dialect);
-    section.record("binary", Used::Value(binary.into()));
     let options = capture_options::read(section);
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
+    let binary = binary && !reads_text(section, &delivery, envelope.as_ref());
+    section.record("binary", Used::Value(binary.into()));
+    delivery.has_columns_in_payload = !matches!(envelope, Some(EnvelopePlan::Column { .. }));
     delivery.template = template::read(section, tables.as_ref()?);
+    delivery.update_rules();
     prefixes::route(section, &mut delivery, &options.message_prefixes);
     delivery.changes = changes::read(section, &delivery, envelope.as_ref()?, operations?);
     moves::check_operations(section, &delivery, operations?);
@@ -150,24 +152,22 @@ fn read_decoding(section: &Section<'_>, dialect: Dialect) -> (Decoder, bool, boo
 
 /// Whether routing, partitioning or the payload needs the text form of a column. Values are then
 /// requested as text, with a warning if the file says `binary = true`.
-fn reads_text(
-    section: &Section<'_>,
-    routing: Option<&RoutingPlan>,
-    envelope: Option<&EnvelopePlan>,
-    dialect: Dialect,
-) -> bool {
-    let by = routing.and_then(|routing| {
-        let by = |key, is_read: bool| is_read.then_some(key);
-        by("routing.topic_column", routing.topic_column.is_some())
-            .or(by("routing.stream_column", routing.stream_column.is_some()))
-            .or(by("routing.partition_key_column", routing.partition_key_column.is_some()))
-            .or(by("routing.partition_by", routing.partition_by == PartitionBy::Identity))
-    });
+fn reads_text(section: &Section<'_>, plan: &DeliveryPlan, envelope: Option<&EnvelopePlan>) -> bool {
+    let routing = &plan.routing;
+    let has_rule_column = plan.rules.written_values().iter().any(|it| it.name.column().is_some());
+    let keys = [
+        ("routing.topic_column", routing.topic_column.is_some()),
+        ("routing.stream_column", routing.stream_column.is_some()),
+        ("routing.partition_key_column", routing.partition_key_column.is_some()),
+        ("routing.partition_by", routing.partition_by == PartitionBy::Identity),
+        ("routing.rules", has_rule_column),
+    ];
+    let by = keys.into_iter().find_map(|(key, is_read)| is_read.then_some(key));
     let has_row_headers = section.value("row_headers").and_then(|it| it.get_ref().as_bool());
     let by = by.or((has_row_headers == Some(true)).then_some("row_headers"));
     let by = by.or_else(|| label_key(section));
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
-    let foreign = match dialect {
+    let foreign = match plan.dialect {
         Dialect::Own => None,
         Dialect::Iggy => Some("envelope = \"iggy\""),
         Dialect::Debezium => Some("envelope = \"debezium\""),

@@ -104,12 +104,16 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let (envelope, dialect) = envelope?;
     let tables = tables?;
     let template = template::read(section, &TableSelection::of(tables.clone()));
-    let delivery = DeliveryPlan { dialect, template, ..delivery };
+    let delivery = DeliveryPlan {
+        dialect,
+        template,
+        has_columns_in_payload: !matches!(envelope, EnvelopePlan::Column { .. }),
+        removes_rows: is_destructive,
+        ..delivery
+    };
     let written = section.texts("tables", TABLES_EXAMPLE)?;
     let searched = tables.iter().zip(&written).filter(|(_, (_, text))| is_bare(&text.value));
     let searched_tables = searched.filter(|_| follows_path).map(|it| it.0.clone()).collect();
-    let routing = &delivery.routing;
-    let routed = [&routing.topic_column, &routing.stream_column, &routing.partition_key_column];
     let plan = PollPlan {
         postgres: Arc::new(postgres?.into_pooled()),
         tables,
@@ -129,7 +133,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         include_metadata,
         snake_case_columns,
         numeric_as_string,
-        routing_columns: routed.into_iter().flatten().cloned().collect(),
+        routing_columns: delivery.routing_columns().map(str::to_owned).collect(),
         columns: delivery.columns.clone(),
         retry_interval: delivery.retry_interval,
         degraded_after: delivery.degraded_after,

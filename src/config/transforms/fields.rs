@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{Transform, json, path, read_all};
 use crate::config::describe::keys;
 use crate::config::reader::{Section, list, short, words};
+use crate::config::wording::dotted;
 
 /// A transform that changes the payload.
 #[derive(Clone, Debug)]
@@ -337,7 +338,7 @@ fn read_variant<'t>(
     let variants = keys::names(described);
     let Some(table) = entry.peek_table(key).filter(|table| table.keys() == 1) else {
         let expected = format!("a table with one of {}", list(variants));
-        let advice = format!("write {key} = {{ {} = … }}", variants[0]);
+        let advice = format!("write {} = {{ {} = … }}", dotted("", key), variants[0]);
         entry.fail(key, words("not a table with one key", expected, advice));
         return None;
     };
@@ -377,10 +378,23 @@ fn read_text_pattern(table: &Section<'_>, test: &str) -> Option<TextPattern> {
 
 fn read_value_pattern(entry: &Section<'_>) -> Option<ValuePattern> {
     if entry.is_text("value_pattern") {
-        let wanted = entry.choice("value_pattern", TYPE_TESTS)?;
-        return Some(wanted.map_or(ValuePattern::IsNotNull, ValuePattern::Is));
+        return entry.choice("value_pattern", TYPE_TESTS).map(of_type_test);
     }
-    let (table, test) = read_variant(entry, "value_pattern", "value_pattern")?;
+    read_value_form(entry, "value_pattern")
+}
+
+/// The test that a word such as `is_null` stands for.
+pub(in crate::config) fn type_test(word: &str) -> Option<ValuePattern> {
+    TYPE_TESTS.iter().find(|(known, _)| *known == word).map(|(_, wanted)| of_type_test(*wanted))
+}
+
+fn of_type_test(wanted: Option<JsonType>) -> ValuePattern {
+    wanted.map_or(ValuePattern::IsNotNull, ValuePattern::Is)
+}
+
+/// Reads the table under `key`, which has one test such as `{ less_than = 5 }`.
+pub(in crate::config) fn read_value_form(entry: &Section<'_>, key: &str) -> Option<ValuePattern> {
+    let (table, test) = read_variant(entry, key, "value_pattern")?;
     if matches!(test, "contains" | "regex") {
         return read_text_pattern(&table, test).map(ValuePattern::Text);
     }

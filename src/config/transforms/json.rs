@@ -19,7 +19,11 @@ pub(super) fn quote(text: &str) -> String {
 }
 
 // The TOML parser limits the nesting, and with it this recursion.
-fn convert<'t>(section: &Section<'t>, key: &str, value: &Spanned<DeValue<'t>>) -> Option<String> {
+pub(in crate::config) fn convert<'t>(
+    section: &Section<'t>,
+    key: &str,
+    value: &Spanned<DeValue<'t>>,
+) -> Option<String> {
     let refuse = |number: &dyn std::fmt::Display| {
         let seen = format!("{number} is not a JSON number");
         let said = words(seen, "a finite number", "write it as a string");

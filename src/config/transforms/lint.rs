@@ -18,16 +18,10 @@ const DEBEZIUM_KEYS: [&str; 8] =
 /// Every warning about the transforms of the source `section`.
 pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
-    let record = plan.rows().filter(|rows| matches!(rows.envelope, EnvelopePlan::Record));
-    // The payload of a logical message has keys of its own.
     let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
     let is_debezium = plan.delivery.dialect == Dialect::Debezium;
     // The top-level keys that the next transform sees, while they are known.
-    let mut keys = record.filter(|_| !has_messages).map(|rows| match rows.dialect {
-        Dialect::Debezium => DEBEZIUM_KEYS.to_vec(),
-        Dialect::Own if !rows.include_metadata => RECORD_KEYS[3..].to_vec(),
-        Dialect::Own | Dialect::Iggy => RECORD_KEYS.to_vec(),
-    });
+    let mut keys = record_keys(plan);
     // Whether the next transform always sees a JSON object.
     let is_row = plan.rows().is_some_and(|it| !matches!(it.envelope, EnvelopePlan::Column { .. }));
     let mut is_object = is_row && !has_messages;
@@ -79,6 +73,18 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
         }
         previous = Some(transform);
     }
+}
+
+/// The top-level keys of every payload of the source, if they are those of a record envelope.
+pub(in crate::config) fn record_keys(plan: &RoutedPlan) -> Option<Vec<&'static str>> {
+    let rows = plan.rows().filter(|rows| matches!(rows.envelope, EnvelopePlan::Record))?;
+    // The payload of a logical message has keys of its own.
+    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    (!has_messages).then(|| match rows.dialect {
+        Dialect::Debezium => DEBEZIUM_KEYS.to_vec(),
+        Dialect::Own if !rows.include_metadata => RECORD_KEYS[3..].to_vec(),
+        Dialect::Own | Dialect::Iggy => RECORD_KEYS.to_vec(),
+    })
 }
 
 fn warn_of_passing(table: &Section<'_>, transform: &FieldTransform) {
@@ -161,9 +167,9 @@ fn named_fields<'a>(table: &Section<'_>, transform: &'a Transform) -> (&'static 
         | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
             Vec::from_iter(first(path))
         }
-        Transform::Fields(FieldTransform { name: "add_fields", .. }) | Transform::Encode(_) => {
-            Vec::new()
-        }
+        Transform::Fields(FieldTransform { name: "add_fields", .. })
+        | Transform::Encode(_)
+        | Transform::Rules => Vec::new(),
         Transform::Fields(FieldTransform {
             edit: Edit::Object(it) | Edit::Objects(it), ..
         }) => {

@@ -155,6 +155,7 @@ impl DeliveryPlan {
                 route.url = None;
             }
         }
+        plan.update_rules();
         let admission = &plan.routing.admission;
         if let Some(to) = plan.targets().find(|to| admission.is_mirrored(&to.stream, &to.topic)) {
             return Err(format!("the mapping names {to}, which a mirror writes to or reads"));

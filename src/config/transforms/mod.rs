@@ -11,7 +11,7 @@ pub(super) mod fields;
 pub(super) mod json;
 pub(super) mod lint;
 pub(super) mod mapping;
-mod path;
+pub(super) mod path;
 pub(super) mod route;
 #[cfg(test)]
 mod tests;
@@ -21,10 +21,13 @@ use self::encode::PayloadEncoding;
 use self::fields::{Edit, FieldTransform};
 use self::route::{RouteTransform, Selector};
 use super::reader::Section;
+use super::rules::read::has_rules;
 
 /// One enabled transform.
 #[derive(Clone, Debug)]
 pub(crate) enum Transform {
+    /// The place of the written rules, which follows `split`. Without that they run first.
+    Rules,
     Route(RouteTransform),
     /// A table `route` that has only a partition key, and leaves the destination to the source.
     PartitionKey(Selector),
@@ -39,6 +42,7 @@ impl Transform {
     pub fn name(&self) -> &'static str {
         match self {
             Transform::Route(_) | Transform::PartitionKey(_) => "route",
+            Transform::Rules => "rules",
             Transform::Split(_) => "split",
             Transform::Encode(_) => "encode",
             Transform::Fields(fields) => fields.name,
@@ -67,7 +71,7 @@ impl Transform {
         match self {
             Transform::Route(route) => [route.topic.as_ref(), route.key.as_ref()],
             Transform::PartitionKey(key) => [None, Some(key)],
-            Transform::Split(_) | Transform::Fields(_) | Transform::Encode(_) => [None, None],
+            _ => [None, None],
         }
     }
 }
@@ -102,7 +106,12 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
         table.refuse_unknown(name);
         read(table)
     });
-    transforms.collect()
+    let mut transforms: Vec<Transform> = transforms.collect();
+    let split = transforms.iter().position(|transform| matches!(transform, Transform::Split(_)));
+    if let Some(split) = split.filter(|_| has_rules(section)) {
+        transforms.insert(split + 1, Transform::Rules);
+    }
+    transforms
 }
 
 /// The table `transforms.route` of the source `section`, if it is enabled and chooses destinations.
@@ -118,7 +127,7 @@ fn read_split(table: &Section<'_>) -> Option<Transform> {
 }
 
 /// Reads every item, so that each reports its errors, and fails if one does.
-fn read_all<I, T>(
+pub(super) fn read_all<I, T>(
     items: impl IntoIterator<Item = I>,
     read: impl FnMut(I) -> Option<T>,
 ) -> Option<Vec<T>> {

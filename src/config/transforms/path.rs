@@ -8,7 +8,7 @@ use super::read_all;
 use crate::config::reader::{Section, short, words};
 
 /// The most keys in a path. The transforms recurse once for each.
-const MAX_KEYS: usize = 32;
+pub(in crate::config) const MAX_KEYS: usize = 32;
 
 /// The keys of the path under `key`, outermost first; at least one.
 pub(super) fn read(table: &Section<'_>, key: &str) -> Option<Vec<String>> {

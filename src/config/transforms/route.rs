@@ -10,14 +10,13 @@ use super::value_template::{self, ValueTemplate};
 use super::{Transform, path, read_all};
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
-use crate::config::selection::NamePattern;
 use crate::config::sources::checked_name;
 
 const TOPIC_KEYS: [&str; 2] = ["topic_field", "topic_header"];
 const PARTITION_KEYS: [&str; 2] = ["partition_key_field", "partition_key_header"];
 
 /// The part of a message that routing reads.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selector {
     /// Object keys, outermost first.
     Field(Vec<String>),
@@ -72,18 +71,6 @@ impl RouteTransform {
             self.mapping.iter().filter(|(key, _)| key.contains('*')).collect();
         patterns.sort_by_key(|(key, _)| Reverse(key.chars().filter(|it| *it != '*').count()));
         patterns
-    }
-
-    /// The destination of a message with this value. A running source prepares the same rules as
-    /// routes, in `fanout::transform`.
-    pub fn destination_of(&self, value: &str) -> Option<TopicName> {
-        let by_pattern = || {
-            let mut patterns = self.patterns().into_iter();
-            patterns.find(|(key, _)| NamePattern::text_matches(key, value)).map(|(_, to)| to)
-        };
-        let template = self.template.as_ref().filter(|_| !value.trim().is_empty());
-        let mapped = self.mapping.get(value).or_else(by_pattern).cloned();
-        mapped.or_else(|| template.map(|it| it.destination(value))).or_else(|| self.default.clone())
     }
 }
 

@@ -4,17 +4,19 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{DeadLetterMessage, RereadValues, UntransformedPart};
+use super::reroute::{LetterRouter, RereadValues};
+use super::{DeadLetterMessage, UntransformedPart};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, Transform};
 use crate::fanout::destinations::Destinations;
-use crate::fanout::partition::{self, PartitionRequest};
+use crate::fanout::partition::PartitionRequest;
 use crate::fanout::route::{BoundRoute, Columns, Router};
-use crate::fanout::transform::{
-    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON,
-};
+use crate::fanout::transform::{TransformBuffers, TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
+
+/// Why a letter stays if a rule now drops its message.
+const DROPPED_BY_RULE: &str = "dropped_by_rule";
 
 /// One message that a dead letter stands for, with its place under the present configuration.
 #[derive(Debug)]
@@ -28,6 +30,7 @@ pub(crate) struct RestoredMessage<'a> {
 /// Restores the dead letters of one source.
 pub(crate) struct LetterRestorer {
     plan: Arc<DeliveryPlan>,
+    router: LetterRouter,
     /// The route with all transforms.
     route_of_message: BoundRoute,
     /// The route with the transforms after `split`.
@@ -42,10 +45,13 @@ impl LetterRestorer {
         let is_split = |transform: &Transform| matches!(transform, Transform::Split(_));
         let after_split = plan.transforms.iter().position(is_split).map_or(0, |index| index + 1);
         let transforms = plan.transforms[after_split..].to_vec();
-        let of_element = DeliveryPlan { transforms, ..DeliveryPlan::clone(plan) };
+        // The written rules need values that only the letter's headers have, so they run apart.
+        let of_message = plan.without_written_rules();
+        let of_element = DeliveryPlan { transforms, ..of_message.clone() };
         LetterRestorer {
             plan: plan.clone(),
-            route_of_message: tableless_route(plan.clone()),
+            router: LetterRouter::new(plan),
+            route_of_message: tableless_route(Arc::new(of_message)),
             route_of_element: tableless_route(Arc::new(of_element)),
             buffers: TransformBuffers::default(),
             fixed_destination: None,
@@ -66,8 +72,8 @@ impl LetterRestorer {
         origin_us: u64,
     ) -> Result<Vec<RestoredMessage<'a>>, &'a str> {
         let place = |values: &RereadValues| match &self.fixed_destination {
-            Some(to) => letter.route_to(to, &self.plan, values),
-            None => letter.route_by(&self.plan, values),
+            Some(to) => self.router.route_to(letter, to, values).map(Some),
+            None => self.router.route(letter, values),
         };
         let route = match letter.untransformed_part() {
             Some(UntransformedPart::Message) => &self.route_of_message,
@@ -78,48 +84,38 @@ impl LetterRestorer {
                     false => Some(Cow::Borrowed(letter.payload)),
                 };
                 let payload = payload.ok_or(UNREADABLE_PAYLOAD_REASON)?;
-                let (to, partition) = place(&RereadValues::default())?;
+                let (to, partition) = place(&RereadValues::default())?.ok_or(DROPPED_BY_RULE)?;
                 return Ok(vec![RestoredMessage { id, payload, to, partition }]);
             }
         };
         let input = LetterInput { letter, id, origin_us };
         let mut values = RereadValues::default();
         let Ok(mut message) =
-            TransformedMessage::new(route, input, &mut self.buffers, |_, outcome| {
-                values.observe(outcome);
+            TransformedMessage::new(route, input, &mut self.buffers, |transform, outcome| {
+                values.observe(transform, outcome);
             });
         let mut restored = Vec::new();
         let mut has_message = !message.is_empty_split();
         while has_message {
-            if message.decisions.unreadable_and_refused.is_some() {
+            let place = place(&values);
+            // The daemon would not have transformed a message that a rule drops.
+            if message.decisions.unreadable_and_refused.is_some() && place != Ok(None) {
                 return Err(UNREADABLE_PAYLOAD_REASON);
             }
-            let (to, partition) = place(&values)?;
-            let mut current = &mut message;
-            let payload = Cow::Owned(SourceMessage::payload(&current).unwrap_or_default().to_vec());
-            let (id, _) = SourceMessage::identity(&mut current);
-            restored.push(RestoredMessage { id, payload, to, partition });
-            has_message = message
-                .advance_to_next_element(&mut self.buffers, |_, outcome| values.observe(outcome));
+            if let Some((to, partition)) = place? {
+                let payload = Cow::Owned(message.payload().unwrap_or_default().to_vec());
+                restored.push(RestoredMessage { id: message.identity().0, payload, to, partition });
+            }
+            has_message =
+                message.advance_to_next_element(&mut self.buffers, |transform, outcome| {
+                    values.observe(transform, outcome);
+                });
+        }
+        // Only an operator gives a letter up, because it may be the last copy of its message.
+        if restored.is_empty() && !message.is_empty_split() {
+            return Err(DROPPED_BY_RULE);
         }
         Ok(restored)
-    }
-}
-
-impl RereadValues {
-    /// Notes what the `route` transform has read.
-    fn observe(&mut self, outcome: TransformOutcome<'_>) {
-        match outcome {
-            TransformOutcome::Mapped(value)
-            | TransformOutcome::Matched(value, _)
-            | TransformOutcome::Named(value)
-            | TransformOutcome::Unmapped(value) => {
-                self.topic_value = Some(String::from_utf8_lossy(&value.text).into_owned());
-            }
-            TransformOutcome::NoValue | TransformOutcome::Unreadable(_) => self.topic_value = None,
-            TransformOutcome::Key(key) => self.key_hash = key.map(|key| partition::hash(&key.text)),
-            _ => {}
-        }
     }
 }
 

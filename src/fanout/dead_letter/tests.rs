@@ -1,9 +1,13 @@
 //! The routing of dead letters under a changed configuration.
 
+use std::convert::Infallible;
+
 use super::*;
 use crate::config::{Config, SystemSecrets, describe};
 use crate::fanout::admission::write_reason_headers;
 use crate::fanout::producer::Producer;
+use crate::fanout::route::Columns;
+use crate::iggy_wire::assemble::LeftOut;
 
 const ROW: &str = r#"{"data":{"kind":"login","tenant":"acme","part":3,"none":null}}"#;
 
@@ -80,6 +84,35 @@ fn an_mqtt_message_follows_its_subscription_before_its_source() {
     }
 }
 
+/// A request with these headers, whose payload no transform has read yet.
+struct Request(Vec<u8>);
+
+impl Columns for Request {
+    fn text(&self, _: usize) -> Option<&[u8]> {
+        None
+    }
+}
+
+impl SourceMessage for Request {
+    type Error = Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (1, 0)
+    }
+
+    fn write_payload(&mut self, _: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
+        Ok(())
+    }
+
+    fn request_headers(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn describe(&self) -> String {
+        "a request".to_owned()
+    }
+}
+
 #[test]
 fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
     for selector in ["topic_field = 'kind'", "topic_header = 'X-Kind'"] {
@@ -98,7 +131,7 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         encode_header(&mut request, "x-kind", "login");
         write_reason_headers(&mut headers, "unknown", b"s", b"rest");
         write_source(&mut headers, plan, "unknown");
-        write_unmapped(&mut headers, plan, &route, &request, None);
+        write_unmapped(&mut headers, &TransformedMessage::untransformed(&route, Request(request)));
         let (to, _) =
             DeadLetterMessage::parse(br#"{"kind":"login"}"#, &headers).route(plan).unwrap();
         assert_eq!(to.to_string(), "s/logins", "{selector}");

@@ -173,13 +173,6 @@ impl Producer {
         self.router.settled(&self.destinations, bound, row)
     }
 
-    /// The destination for a message that is too large for the `route` transform to read: the
-    /// default destination, or else the placeholder for messages without one. Returns `None` if the
-    /// source has no such transform.
-    pub(super) fn destination_for_unreadable(&mut self) -> Option<DestId> {
-        self.router.destination_for_unreadable(&mut self.destinations)
-    }
-
     /// The partition for a message without a key.
     pub fn any_partition(&self, dest: DestId) -> KeyChoice {
         let entry = self.destinations.at(dest);

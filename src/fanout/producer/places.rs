@@ -1,7 +1,7 @@
 //! Decides who has the places under `max_destinations`.
 //!
-//! * At a start, the topics in the state file get their places back before any new name, the
-//!   oldest first, if the configuration can still choose them.
+//! * At a start, the topics in the state file get their places back before any new name, if the
+//!   configuration can still choose them. They do so even if they exceed the limit.
 //! * A deleted topic gives its place up, and the waiting name that came first takes it.
 //! * A server that is starting may not show a topic yet. A missing topic therefore stays under
 //!   watch, and gets its place back if it appears, even at the limit.
@@ -78,29 +78,28 @@ impl Places {
 }
 
 impl Producer {
-    /// Gives the topics of earlier runs their places. `saved` has the creation time of each. The
-    /// topics that the configuration names come on top, so that a new one displaces none.
+    /// Gives the topics of earlier runs their places. The topics that the configuration names come
+    /// on top, so that a new one displaces none.
     pub(crate) fn restore_places(&mut self, now: Millis, saved: &BTreeMap<TopicName, u64>) {
         let mut established = Vec::new();
-        for (name, created_at) in saved {
+        for name in saved.keys() {
             match self.entry_named(name) {
                 Some(configured) => self.destinations.count_toward_limit(configured),
-                None if self.plan.can_choose(name) => established.push((created_at, name)),
+                None if self.plan.can_choose(name) => established.push(name),
                 None => {}
             }
         }
-        established.sort();
         let admission = &self.plan.routing.admission;
         let limit = admission.max_destinations as usize;
-        if let Some((_, first)) = established.get(limit) {
-            let count = established.len();
+        let count = established.len();
+        if count > limit {
             self.notice_log.push(Notice::Remark(format!(
-                "the source has used {count} topics, and max_destinations is {limit}: {first:#} \
-                 and all newer ones have no place"
+                "the source has used {count} topics, and max_destinations is {limit}: they keep \
+                 their places, and no new topic gets one"
             )));
         }
-        let oldest = established.into_iter().take(limit);
-        let restored = BTreeSet::from_iter(oldest.map(|(_, it)| self.destinations.restore(it)));
+        let restored = established.into_iter().map(|name| self.destinations.restore(name));
+        let restored = BTreeSet::from_iter(restored);
         // A message that is dropped or made a dead letter cannot take a place that proves free.
         if disposition(admission, Reason::Cap) != Disposition::Keep && !restored.is_empty() {
             self.places.uncounted = restored;

@@ -2,8 +2,8 @@
 //!
 //! Seeded configurations and messages pass the batch writer, and the dead letters are then replayed
 //! under a second configuration. Each line of the golden file is the hash of a hundred transcripts,
-//! and was recorded with that release's router. `TIDEGATE_TEST_TRANSCRIPTS=FILE` saves the
-//! transcripts, so that those of two commits can be compared.
+//! and was recorded with that release's router. With `TIDEGATE_TEST_TRANSCRIPTS=1` and
+//! `--nocapture`, the test prints the transcripts, so that those of two commits can be compared.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -232,6 +232,7 @@ fn append(rng: &mut Rng, writer: &mut BatchWriter<'_>, plan: &DeliveryPlan, log:
             let Ok(()) = writer.append_to_every_partition(&route, truncate);
         }
         2 | 3 if plan.has_tables && !plan.splits() => {
+            let event = Event { plain_text: None, ..event };
             let old = Event { texts: &earlier, ..event };
             let reads_payload = plan.route().is_some() || plan.partition_key().is_some();
             let [old_route, new_route] = [old, event].map(|model| {
@@ -241,11 +242,16 @@ fn append(rng: &mut Rng, writer: &mut BatchWriter<'_>, plan: &DeliveryPlan, log:
             let moves = writer.update_moves_row((&old_route, &old), (&new_route, &event), false);
             let _ = writeln!(log, "moves from {earlier:?}: {moves}");
             let Ok(()) = writer.append(&old_route, Event { items: &[], ..old });
+            let Ok(()) = writer.append(&new_route, event);
         }
         _ => {
             let Ok(()) = writer.append(&route, event);
         }
     }
+}
+
+fn has_transform_after_route(plan: &DeliveryPlan) -> bool {
+    plan.transforms.iter().skip_while(|it| it.name() != "route").count() > 1
 }
 
 fn transcript(seed: u64) -> String {
@@ -254,7 +260,7 @@ fn transcript(seed: u64) -> String {
     let [(mut log, plan), (later_text, later_plan)] =
         [(); 2].map(|()| configuration(rng, has_tables));
     let _ = writeln!(log, "replayed under\n{later_text}");
-    let mut restorers = [&plan, &later_plan].map(LetterRestorer::new);
+    let mut restorers = [&plan, &later_plan].map(|it| (LetterRestorer::new(it), it.clone()));
     let mut producer = Producer::with_plan(plan.clone());
     for _ in 0..30 {
         append(rng, &mut BatchWriter::new(&mut producer, usize::MAX, false), &plan, &mut log);
@@ -269,7 +275,12 @@ fn transcript(seed: u64) -> String {
                 let _ =
                     writeln!(log, "  {id} {} {}", payload.escape_ascii(), headers.escape_ascii());
                 let letter = DeadLetterMessage::parse(payload, headers);
-                for restorer in restorers.iter_mut().filter(|_| letter.reason().is_some()) {
+                for (restorer, plan) in restorers.iter_mut().filter(|_| letter.reason().is_some()) {
+                    // That release forgot the value if a later transform could not read the
+                    // payload, and so disagreed with its own daemon.
+                    if letter.reason() == Some("unreadable") && has_transform_after_route(plan) {
+                        continue;
+                    }
                     let restored = restorer.restore(&letter, id, 5);
                     for it in restored.iter().flatten() {
                         let (to, payload) = (it.to.to_string(), it.payload.escape_ascii());
@@ -286,12 +297,12 @@ fn transcript(seed: u64) -> String {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods)] // It saves the transcripts on request.
+#[allow(clippy::disallowed_methods)] // It prints the transcripts on request.
 fn the_released_keys_give_the_released_destinations_ids_and_payloads() {
     let hundreds = (0..20).map(|hundred| (0..100).map(move |seed| hundred * 100 + seed));
     let transcripts: Vec<String> = hundreds.map(|seeds| seeds.map(transcript).collect()).collect();
-    if let Some(path) = std::env::var_os("TIDEGATE_TEST_TRANSCRIPTS") {
-        std::fs::write(path, transcripts.concat()).unwrap();
+    if std::env::var_os("TIDEGATE_TEST_TRANSCRIPTS").is_some() {
+        print!("{}", transcripts.concat());
     }
     let hash = |text: &String| format!("{:016x}\n", XxHash3_64::oneshot(text.as_bytes()));
     assert_eq!(String::from_iter(transcripts.iter().map(hash)), GOLDEN);

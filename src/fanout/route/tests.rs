@@ -422,8 +422,8 @@ fn a_blank_value_is_like_null_unless_a_policy_takes_it() {
             Routed::Destination(_, KeyChoice::Later(PartitionRequest::Balanced))
         ));
         assert_eq!(world.name(routed), "eu/unknown");
-        let named = Named::new(&world.bound, row(&values));
-        assert_eq!(world.bound.stripped_columns_of_row(&named).as_slice(), [2]);
+        let choice = world.bound.choose_by_keys(&row(&values));
+        assert_eq!(world.bound.stripped_columns(choice.as_ref()).as_slice(), [2]);
         let routed = world.place(Some("login"), Some(blank));
         assert_eq!(world.name(routed), "default/login");
 

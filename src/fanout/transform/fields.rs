@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 
-use serde_json::Value;
 use twox_hash::XxHash3_128;
 
 use super::object::{JsonObject, JsonObjectBuffers, ValueChange};
@@ -11,9 +10,10 @@ use super::scan::{
     is_json_in_string, json_type_of, json_type_of_payload,
 };
 use crate::batch::Uuid;
+use crate::config::rules::ValueKind;
 use crate::config::{
     Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldValue, JsonType,
-    ObjectEdit, TextPattern, ValuePattern,
+    ObjectEdit, ValuePattern,
 };
 use crate::time::UnixMicros;
 
@@ -258,47 +258,19 @@ fn filter_keeps_member(
     scanner: &mut JsonScanner,
 ) -> bool {
     let matches = |pattern: &FieldPattern| {
-        pattern.key.as_ref().is_none_or(|pattern| text_matches(pattern, name))
+        pattern.key.as_ref().is_none_or(|pattern| pattern.matches(name))
             && pattern.value.as_ref().is_none_or(|expected| value_matches(expected, value, scanner))
     };
     filter.keep_fields.iter().any(|kept| kept == name)
         || filter.patterns.iter().any(matches) != filter.is_inverted
 }
 
-fn text_matches(pattern: &TextPattern, text: &str) -> bool {
-    match pattern {
-        TextPattern::Exact(whole) => text == whole,
-        TextPattern::StartsWith(start) => text.starts_with(start),
-        TextPattern::EndsWith(end) => text.ends_with(end),
-        TextPattern::Contains(part) => text.contains(part),
-        TextPattern::Regex(regex) => regex.is_match(text),
-    }
-}
-
 fn value_matches(pattern: &ValuePattern, value: &[u8], scanner: &mut JsonScanner) -> bool {
-    // Numbers are the only JSON values that parse as a float, so no test of the type is needed.
-    let number = || str::from_utf8(value).ok()?.parse::<f64>().ok();
     match pattern {
         ValuePattern::Text(pattern) => {
-            scanner.with_unescaped_string(value, |text| text_matches(pattern, text)) == Some(true)
+            scanner.with_unescaped_string(value, |text| pattern.matches(text)) == Some(true)
         }
-        ValuePattern::Equals(expected) => {
-            // Compare the types first, to avoid parsing a large value that cannot be equal.
-            let expected_type = match expected {
-                Value::Null => JsonType::Null,
-                Value::Bool(_) => JsonType::Boolean,
-                Value::Number(_) => JsonType::Number,
-                Value::String(_) => JsonType::String,
-                Value::Array(_) => JsonType::Array,
-                Value::Object(_) => JsonType::Object,
-            };
-            json_type_of(value) == expected_type
-                && serde_json::from_slice::<Value>(value).is_ok_and(|seen| seen == *expected)
-        }
-        ValuePattern::GreaterThan(bound) => number().is_some_and(|number| number > *bound),
-        ValuePattern::LessThan(bound) => number().is_some_and(|number| number < *bound),
-        ValuePattern::Between(low, high) => number().is_some_and(|n| (*low..=*high).contains(&n)),
-        ValuePattern::Is(expected) => json_type_of(value) == *expected,
-        ValuePattern::IsNotNull => json_type_of(value) != JsonType::Null,
+        // The other forms do not read the text of a string, so that may keep its quotes.
+        _ => pattern.holds(ValueKind::Json(json_type_of(value)), value),
     }
 }

@@ -9,11 +9,11 @@ use std::ops::Range;
 use super::scan::ScanError;
 use super::{TransformBuffers, TransformDecisions, TransformInput, Transforms};
 use crate::config::{Edit, FieldValue, ObjectEdit, Transform};
+use crate::fanout::dead_letter::letter_header_bytes;
+use crate::fanout::route::{BoundRoute, NoColumns};
 
 /// The most bytes that transforms and dead-letter headers may add to the messages of one input.
 pub(crate) const MAX_INPUT_GROWTH_BYTES: usize = 24 << 20;
-/// The bytes that are counted for the headers of a dead letter.
-pub(crate) const DEAD_LETTER_HEADER_BYTES: usize = 512;
 /// The length of the longest computed value, rounded up.
 const COMPUTED_VALUE_BYTES: usize = 48;
 /// The most bytes that `encode` can make of one byte. In Avro, `{}` takes a byte for each optional
@@ -23,16 +23,16 @@ const MAX_ENCODED_BYTES_PER_BYTE: usize = 1024;
 impl Transforms {
     /// Refuses a split whose `elements` would grow by more than [`MAX_INPUT_GROWTH_BYTES`]. `array`
     /// has the payload that was split, and the index of the transform after the split.
-    pub(super) fn check_growth_of_split<'t>(
-        &'t self,
+    pub(super) fn check_growth_of_split(
+        &self,
         array: TransformInput<'_>,
         elements: &[Range<usize>],
-        decisions: TransformDecisions<'t>,
+        decisions: &TransformDecisions,
         scratch: &mut TransformBuffers,
     ) -> Result<(), ScanError> {
         let later = &self.plan.transforms[array.first_transform_index..];
         let has_dead_letters = self.plan.routing.admission.dead_letter.is_some();
-        let letter_bytes = if has_dead_letters { DEAD_LETTER_HEADER_BYTES } else { 0 };
+        let letter_bytes = if has_dead_letters { letter_header_bytes(&self.plan) } else { 0 };
         let input_bytes = array.original_payload.len();
         let max_bytes = input_bytes + MAX_INPUT_GROWTH_BYTES;
         let worst_case = later.iter().fold(input_bytes, largest_output);
@@ -44,12 +44,12 @@ impl Transforms {
         for range in elements {
             let original_payload = &array.original_payload[range.clone()];
             let mut rewritten = None;
-            let mut decisions = decisions;
+            let mut decisions = decisions.clone();
             let element = TransformInput { original_payload, ..array };
             self.apply(element, &mut rewritten, &mut decisions, scratch, |_, _| {});
             output_bytes += rewritten.as_ref().map_or(range.len(), Vec::len);
             scratch.recycle_payload_buffer(rewritten.unwrap_or_default());
-            if self.may_become_dead_letter(&decisions) {
+            if self.may_become_dead_letter(array.route, &decisions) {
                 output_bytes += letter_bytes;
             }
             if output_bytes > max_bytes {
@@ -59,10 +59,11 @@ impl Transforms {
         Ok(())
     }
 
-    fn may_become_dead_letter(&self, decisions: &TransformDecisions<'_>) -> bool {
+    fn may_become_dead_letter(&self, route: &BoundRoute, decisions: &TransformDecisions) -> bool {
+        let intent = route.intent(decisions.choice.as_ref(), None, &NoColumns);
         decisions.unreadable_and_refused.is_some()
-            || match decisions.chosen_route {
-                Some(route) => route.may_be_refused(),
+            || match decisions.choice {
+                Some(_) => intent.may_be_refused(),
                 None => self.plan.dead_letters_unmatched,
             }
     }
@@ -79,7 +80,10 @@ fn largest_output(bytes: usize, transform: &Transform) -> usize {
             Edit::Unwrap(_) => bytes,
         },
         Transform::Encode(_) => bytes.saturating_mul(MAX_ENCODED_BYTES_PER_BYTE),
-        Transform::Route(_) | Transform::PartitionKey(_) | Transform::Split(_) => bytes,
+        Transform::Rules
+        | Transform::Route(_)
+        | Transform::PartitionKey(_)
+        | Transform::Split(_) => bytes,
     }
 }
 

@@ -1,10 +1,10 @@
 //! Applies a source's transforms to one payload, in the order of the configuration.
 //!
-//! The `route` transform reads a value without copying the payload, and selects one of the routes
-//! that were computed at the start. The message then continues like a row of a table with a fixed
-//! destination. The field transforms write a new payload into reused buffers. After `split`, the
-//! remaining transforms apply to each element of the array.
+//! The `route` transform reads a value without copying the payload, and runs its rules
+//! ([`choose`]). The field transforms write a new payload into reused buffers. After `split`, the
+//! written rules and the remaining transforms apply to each element of the array.
 
+mod choose;
 mod encode;
 mod fields;
 mod growth;
@@ -20,44 +20,35 @@ use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
-
+use self::choose::RuleStep;
 pub(super) use self::encode::encode_payload;
 use self::fields::FieldEditor;
-pub(crate) use self::growth::{DEAD_LETTER_HEADER_BYTES, MAX_INPUT_GROWTH_BYTES};
+pub(crate) use self::growth::MAX_INPUT_GROWTH_BYTES;
 use self::object::{JsonObject, JsonObjectBuffers, ValueChange};
 pub(crate) use self::prepared::TransformedMessage;
+use self::scan::JsonDepthLimit;
+pub(super) use self::scan::JsonScanner;
 pub(crate) use self::scan::ScanError;
-use self::scan::{JsonDepthLimit, JsonScanner};
-use self::select::{MessageParts, RoutingScalar};
+pub(crate) use self::select::{MessageParts, MessageValue};
 pub(crate) use self::split::max_messages_per_payload;
-use super::dead_letter::{MAX_MATCH_BYTES, RouteOrigin};
-use super::naming::is_blank;
-use super::partition;
-use super::route::BoundRoute;
-use crate::batch::TopicName;
-use crate::config::selection::NamePattern;
-use crate::config::{DeliveryPlan, Edit, FieldTransform, OnAdmissionFailure, Selector, Transform};
+use super::dead_letter::{KeptValues, fields_for_letters};
+use super::route::{BoundRoute, Choice};
+use super::rules::message::{FieldBuffers, MessageContext};
+use crate::config::rules::RuleValue;
+use crate::config::{DeliveryPlan, Edit, FieldTransform, OnAdmissionFailure, Transform};
 
 /// The reason that status and dead letters give for a message that a transform refuses.
 pub(crate) const UNREADABLE_PAYLOAD_REASON: &str = "unreadable";
 /// A scratch buffer that has grown beyond this size is freed after use instead of being kept.
 const MAX_REUSED_BUFFER_BYTES: usize = 1 << 20;
 
-/// The transforms of a source, with a route for each value in the mapping of its `route` transform.
+/// The transforms of a source.
 #[derive(Debug)]
 pub(crate) struct Transforms {
     plan: Arc<DeliveryPlan>,
-    routes_by_value: HashMap<Box<[u8]>, BoundRoute>,
-    /// The patterns of the mapping, in the order in which they are tried.
-    routes_by_pattern: Vec<(String, BoundRoute)>,
-    /// The route of `topic_template`.
-    route_named_after_value: Option<BoundRoute>,
-    /// Whether a dead letter or the template needs [`TransformBuffers::unmapped_value`].
-    keeps_unmapped_value: bool,
-    /// The route of a message whose value is not in the mapping of the `route` transform, if there
-    /// is a default destination.
-    route_for_unmapped_value: Option<BoundRoute>,
+    /// The fields of the written rules that a dead letter records, because a transform may change
+    /// them.
+    fields_for_letters: Vec<RuleValue>,
     /// Whether a transform reads the headers, so that they must be encoded for every message.
     reads_headers: bool,
     /// Whether a message that a transform refuses becomes a dead letter with its original payload.
@@ -67,18 +58,9 @@ pub(crate) struct Transforms {
 /// What one transform did with a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransformOutcome<'a> {
-    /// The `route` transform found this value in its mapping.
-    Mapped(&'a RoutingScalar<'a>),
-    /// The value is no key of the mapping, but matches this pattern.
-    Matched(&'a RoutingScalar<'a>, &'a str),
-    /// The mapping lacks this value, and `topic_template` names the topic after it.
-    Named(&'a RoutingScalar<'a>),
-    /// The mapping of the `route` transform lacks this value.
-    Unmapped(&'a RoutingScalar<'a>),
-    /// The value that the `route` transform reads is absent, null, an array or an object.
-    NoValue,
-    /// The partition key, if the message has one.
-    Key(Option<&'a RoutingScalar<'a>>),
+    /// The written rules or the `route` transform have read these parts of the message. The rule
+    /// that has matched so far has this index.
+    Routed(MessageParts<'a>, Option<usize>),
     /// The payload has an array of this many elements.
     Split(usize),
     Rewritten,
@@ -108,14 +90,13 @@ impl UnreadablePayload {
     }
 }
 
-/// What the transforms have decided about a message, apart from its payload.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TransformDecisions<'t> {
-    pub(super) chosen_route: Option<&'t BoundRoute>,
-    /// The hash of the partition key that a transform chose, in little-endian order.
-    partition_key_hash: Option<[u8; 4]>,
-    /// Whether [`TransformBuffers::unmapped_value`] belongs to this message.
-    has_unmapped_value: bool,
+/// What the rules and the transforms have decided about a message, apart from its payload.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TransformDecisions {
+    pub(super) choice: Option<Choice>,
+    /// The hash of the partition key that the `route` transform has read.
+    pub(super) key_hash: Option<u32>,
+    pub(super) kept_values: KeptValues,
     /// The first transform that could not read the payload and let it pass unchanged.
     pub unreadable_but_passed: Option<UnreadablePayload>,
     /// The transform that could not read the payload and refused the message.
@@ -125,6 +106,8 @@ pub(crate) struct TransformDecisions<'t> {
 /// A message as it enters the transforms, or the remaining ones after a split.
 #[derive(Clone, Copy)]
 struct TransformInput<'a> {
+    route: &'a BoundRoute,
+    context: MessageContext<'a>,
     /// The payload as the source gave it. The transforms read it until one of them has written a
     /// new payload.
     original_payload: &'a [u8],
@@ -133,6 +116,13 @@ struct TransformInput<'a> {
     message_id_and_origin_us: (u128, u64),
     /// The index of the first transform to apply.
     first_transform_index: usize,
+}
+
+impl<'a> TransformInput<'a> {
+    /// The input of the transforms after the one at `index`, which has left this payload.
+    fn after(self, index: usize, payload: &'a [u8]) -> TransformInput<'a> {
+        TransformInput { original_payload: payload, first_transform_index: index + 1, ..self }
+    }
 }
 
 /// The numbers of messages that a transform could not read, and either let pass or refused.
@@ -145,16 +135,12 @@ pub(crate) struct UnreadableCounts {
 /// The buffers of the transforms, kept between messages so that a message allocates nothing.
 #[derive(Debug, Default)]
 pub(crate) struct TransformBuffers {
-    scanner: JsonScanner,
+    fields: FieldBuffers,
     spare_object_buffers: Vec<JsonObjectBuffers>,
     /// Empty payload buffers. A transform reads one and writes another, so two suffice.
     spare_payload_buffers: [Vec<u8>; 2],
     /// An empty buffer for the headers that the transforms read.
     spare_header_buffer: Vec<u8>,
-    /// The beginning of the latest value that was no key of the `route` transform's mapping. A
-    /// later transform may remove it from the payload, and a dead letter needs it for its replay.
-    /// A value that is cut is still too long to name a topic.
-    pub unmapped_value: Vec<u8>,
     pub unreadable_counts: UnreadableCounts,
 }
 
@@ -167,7 +153,7 @@ impl TransformBuffers {
     /// Counts a message that a transform could not read, if this is one. Returns a warning for the
     /// first, the tenth, the hundredth and so on.
     #[inline]
-    pub fn count_unreadable(&mut self, decisions: &TransformDecisions<'_>) -> Option<String> {
+    pub fn count_unreadable(&mut self, decisions: &TransformDecisions) -> Option<String> {
         let (count, label, what, why) = match decisions.unreadable_and_refused {
             Some(why) => (
                 &mut self.unreadable_counts.refused_messages,
@@ -192,8 +178,8 @@ impl TransformBuffers {
     fn free_oversized_buffers(&mut self) {
         let objects: usize =
             self.spare_object_buffers.iter().map(JsonObjectBuffers::capacity).sum();
-        if self.scanner.capacity() + objects > MAX_REUSED_BUFFER_BYTES {
-            self.scanner = JsonScanner::default();
+        if self.fields.scanner.capacity() + objects > MAX_REUSED_BUFFER_BYTES {
+            self.fields.scanner = JsonScanner::default();
             self.spare_object_buffers = Vec::new();
         }
     }
@@ -209,50 +195,19 @@ impl TransformBuffers {
 }
 
 impl Transforms {
-    /// Prepares the plan's transforms. `bind` computes the route to a destination of the mapping,
-    /// or to the default destination if it is given `None`.
-    pub(super) fn new(
-        plan: Arc<DeliveryPlan>,
-        mut bind: impl FnMut(Option<&TopicName>) -> BoundRoute,
-    ) -> Transforms {
-        let mapping = plan.route().into_iter().flat_map(|route| &route.mapping);
-        let mapped = mapping.map(|(value, to)| {
-            let mut route = bind(Some(to));
-            route.dead_letter_origin = Some(Arc::new(RouteOrigin::Mapping(value.clone())));
-            (value.as_bytes().into(), route)
-        });
-        let mapped = mapped.collect();
-        let patterns = plan.route().into_iter().flat_map(|route| route.patterns());
-        let routes_by_pattern = patterns.map(|(key, to)| (key.clone(), bind(Some(to)))).collect();
-        let route_named_after_value =
-            plan.value_template().map(|template| bind(None).with_value_template(template));
-        let keeps_unmapped_value =
-            route_named_after_value.is_some() || plan.routing.admission.dead_letter.is_some();
-        // A `route` transform without a topic selector sends every message to the default
-        // destination. Those messages must not be counted as unmatched.
-        let is_fixed = plan.route().is_some_and(|route| route.topic.is_none());
-        let unmapped = plan.routing.default.as_ref().map(|to| bind(is_fixed.then_some(to)));
-        let reads_headers = plan.splits() || plan.routing_headers().next().is_some();
-        let keeps_refused_payload = !plan.hides_fields()
-            && plan.routing.admission.on_failure == OnAdmissionFailure::DeadLetter;
+    pub(super) fn new(plan: Arc<DeliveryPlan>) -> Transforms {
         Transforms {
+            fields_for_letters: fields_for_letters(&plan),
+            reads_headers: plan.splits() || plan.routing_headers().next().is_some(),
+            keeps_refused_payload: !plan.hides_fields()
+                && plan.routing.admission.on_failure == OnAdmissionFailure::DeadLetter,
             plan,
-            keeps_refused_payload,
-            routes_by_value: mapped,
-            routes_by_pattern,
-            route_named_after_value,
-            keeps_unmapped_value,
-            route_for_unmapped_value: unmapped,
-            reads_headers,
         }
     }
 
-    /// Whether any transform may change or refuse a payload.
+    /// Whether a transform or a rule may change or refuse a payload.
     pub(super) fn may_change_payload(&self) -> bool {
-        let edits = |transform: &Transform| {
-            !matches!(transform, Transform::Route(_) | Transform::PartitionKey(_))
-        };
-        self.plan.transforms.iter().any(edits)
+        self.plan.edits_payloads() || self.plan.rules.has_searches()
     }
 
     /// Applies the transforms from `input.first_transform_index` on, and leaves a changed payload
@@ -260,11 +215,11 @@ impl Transforms {
     ///
     /// It stops at a split, and then returns the byte ranges of the elements and the index of the
     /// next transform.
-    fn apply<'t>(
-        &'t self,
+    fn apply(
+        &self,
         input: TransformInput<'_>,
         rewritten: &mut Option<Vec<u8>>,
-        decisions: &mut TransformDecisions<'t>,
+        decisions: &mut TransformDecisions,
         scratch: &mut TransformBuffers,
         mut observe: impl FnMut(&Transform, TransformOutcome<'_>),
     ) -> Option<(Vec<Range<usize>>, usize)> {
@@ -272,20 +227,19 @@ impl Transforms {
         let transforms = self.plan.transforms.iter().enumerate();
         for (index, transform) in transforms.skip(input.first_transform_index) {
             let payload = rewritten.as_deref().unwrap_or(input.original_payload);
-            let unreadable = |cause| Some(UnreadablePayload::new(transform, cause));
             let mut observe = |outcome: TransformOutcome<'_>| observe(transform, outcome);
             match transform {
-                Transform::Route(_) | Transform::PartitionKey(_) => {
-                    let parts = self.message_parts(payload, input.headers);
-                    self.apply_route_transform(transform, parts, decisions, scratch, observe);
+                Transform::Rules | Transform::Route(_) | Transform::PartitionKey(_) => {
+                    let parts = MessageParts::of(&self.plan, payload, input.headers);
+                    let is_dropped = self.run_rules(transform, input, parts, decisions, scratch);
+                    let rule = input.route.rule_index(decisions.choice.as_ref());
+                    observe(TransformOutcome::Routed(parts, rule));
+                    if is_dropped {
+                        break;
+                    }
                 }
                 Transform::Split(path) => {
-                    let array = TransformInput {
-                        original_payload: payload,
-                        first_transform_index: index + 1,
-                        ..input
-                    };
-                    match self.split(array, path, *decisions, scratch) {
+                    match self.split(input.after(index, payload), path, decisions, scratch) {
                         Ok(Some(elements)) => {
                             observe(TransformOutcome::Split(elements.len()));
                             return Some((elements, index + 1));
@@ -314,12 +268,13 @@ impl Transforms {
                 }
                 Transform::Encode(encoding) => {
                     let mut out = scratch.take_payload_buffer();
-                    let result = encode_payload(encoding, payload, stamp.1, &mut out);
-                    observe(result.map_or_else(TransformOutcome::Unreadable, |()| {
-                        TransformOutcome::Rewritten
-                    }));
-                    decisions.unreadable_and_refused = result.err().and_then(unreadable);
-                    let free = if result.is_ok() { rewritten.replace(out) } else { Some(out) };
+                    let cause = encode_payload(encoding, payload, stamp.1, &mut out).err();
+                    observe(
+                        cause.map_or(TransformOutcome::Rewritten, TransformOutcome::Unreadable),
+                    );
+                    decisions.unreadable_and_refused =
+                        cause.map(|cause| UnreadablePayload::new(transform, cause));
+                    let free = if cause.is_none() { rewritten.replace(out) } else { Some(out) };
                     scratch.recycle_payload_buffer(free.unwrap_or_default());
                 }
             }
@@ -330,17 +285,40 @@ impl Transforms {
         None
     }
 
+    /// Runs the rules that stand at the place of `transform`. Returns whether one drops the
+    /// message.
+    #[inline]
+    fn run_rules(
+        &self,
+        transform: &Transform,
+        TransformInput { route, context, .. }: TransformInput<'_>,
+        parts: MessageParts<'_>,
+        decisions: &mut TransformDecisions,
+        scratch: &mut TransformBuffers,
+    ) -> bool {
+        let step = RuleStep { route, context, decisions, buffers: &mut scratch.fields };
+        if !matches!(transform, Transform::Rules) {
+            let has_dead_letters = self.plan.routing.admission.dead_letter.is_some();
+            step.run_transform(transform.selectors()[1], parts, has_dead_letters);
+            return false;
+        }
+        if !route.is_pinned() {
+            step.run_written(&route.rules.after_split, Some(parts));
+        }
+        route.drops(decisions.choice.as_ref())
+    }
+
     /// The byte ranges of the elements of the array at `path`, or `None` if there is no array.
-    fn split<'t>(
-        &'t self,
+    fn split(
+        &self,
         array: TransformInput<'_>,
         path: &[String],
-        decisions: TransformDecisions<'t>,
+        decisions: &TransformDecisions,
         scratch: &mut TransformBuffers,
     ) -> Result<Option<Vec<Range<usize>>>, ScanError> {
         let json = array.original_payload;
         let max = max_messages_per_payload(array.headers.len());
-        let elements = split::array_element_ranges(json, path, max, &mut scratch.scanner)?;
+        let elements = split::array_element_ranges(json, path, max, &mut scratch.fields.scanner)?;
         if let Some(elements) = &elements {
             self.check_growth_of_split(array, elements, decisions, scratch)?;
         }
@@ -350,7 +328,7 @@ impl Transforms {
     /// Records that `transform` cannot read the payload, and whether the message is refused for it.
     fn note_unreadable(
         &self,
-        decisions: &mut TransformDecisions<'_>,
+        decisions: &mut TransformDecisions,
         transform: &Transform,
         cause: ScanError,
     ) {
@@ -365,82 +343,6 @@ impl Transforms {
             matches!(edit, Edit::Object(object) | Edit::Objects(object)
                 if fields::may_remove_column(object, column))
         })
-    }
-
-    fn message_parts<'a>(&self, payload: &'a [u8], headers: &'a [u8]) -> MessageParts<'a> {
-        MessageParts { payload, headers, may_be_web_form: self.plan.has_forms }
-    }
-
-    /// Describes the field or header that the `route` transform reads, with its value in this
-    /// message, for an operator.
-    fn describe_routing_field(&self, payload: &[u8], headers: &[u8]) -> Option<String> {
-        let selector = self.plan.route()?.topic.as_ref()?;
-        let value = self
-            .message_parts(payload, headers)
-            .read_selected_value(selector, &mut JsonScanner::default())
-            .ok()?;
-        Some(format!("{selector} = {}", value.map_or("NULL".to_owned(), |value| value.to_string())))
-    }
-
-    /// The route for a value that is no key of the mapping, and the rule that gives it.
-    fn route_without_exact_key<'t: 'v, 'v>(
-        &'t self,
-        value: &'v RoutingScalar<'v>,
-    ) -> (Option<&'t BoundRoute>, TransformOutcome<'v>) {
-        if !self.routes_by_pattern.is_empty() {
-            let text = String::from_utf8_lossy(&value.text);
-            for (pattern, route) in &self.routes_by_pattern {
-                if NamePattern::text_matches(pattern, &text) {
-                    return (Some(route), TransformOutcome::Matched(value, pattern));
-                }
-            }
-        }
-        match &self.route_named_after_value {
-            Some(route) if !is_blank(&value.text) => (Some(route), TransformOutcome::Named(value)),
-            _ => (self.route_for_unmapped_value.as_ref(), TransformOutcome::Unmapped(value)),
-        }
-    }
-
-    /// Applies a `route` transform, which chooses the destination, the partition key or both.
-    fn apply_route_transform<'t>(
-        &'t self,
-        transform: &Transform,
-        parts: MessageParts<'_>,
-        decisions: &mut TransformDecisions<'t>,
-        scratch: &mut TransformBuffers,
-        mut observe: impl FnMut(TransformOutcome<'_>),
-    ) {
-        let TransformBuffers { scanner, unmapped_value, .. } = scratch;
-        let [topic, key] = transform.selectors();
-        let mut select = |selector: &Selector| parts.read_selected_value(selector, scanner);
-        match topic.map(&mut select) {
-            Some(Ok(Some(value))) => {
-                let mapped = self.routes_by_value.get(&*value.text);
-                let (route, outcome) = match mapped {
-                    Some(_) => (mapped, TransformOutcome::Mapped(&value)),
-                    None => self.route_without_exact_key(&value),
-                };
-                decisions.chosen_route = route;
-                if mapped.is_none() && self.keeps_unmapped_value {
-                    unmapped_value.clear();
-                    unmapped_value.extend(value.text.iter().take(MAX_MATCH_BYTES));
-                    decisions.has_unmapped_value = true;
-                }
-                observe(outcome);
-            }
-            Some(Ok(None)) => observe(TransformOutcome::NoValue),
-            Some(Err(cause)) => observe(TransformOutcome::Unreadable(cause)),
-            None if matches!(transform, Transform::Route(_)) => {
-                decisions.chosen_route = self.route_for_unmapped_value.as_ref();
-            }
-            None => {}
-        }
-        if let Some(key) = key {
-            let value = select(key).unwrap_or_default();
-            decisions.partition_key_hash =
-                value.as_ref().map(|value| partition::hash(&value.text).to_le_bytes());
-            observe(TransformOutcome::Key(value.as_ref()));
-        }
     }
 }
 
@@ -488,22 +390,8 @@ fn is_unwrap(transform: &Transform) -> bool {
     matches!(transform, Transform::Fields(FieldTransform { edit: Edit::Unwrap(_), .. }))
 }
 
-/// The text that the route transform reads in a message with this payload and these user headers.
-pub(super) fn routing_value_text(
-    plan: &DeliveryPlan,
-    selector: &Selector,
-    payload: &[u8],
-    headers: &[u8],
-) -> Option<Vec<u8>> {
-    let parts = MessageParts { payload, headers, may_be_web_form: plan.has_forms };
-    Some(parts.read_selected_value(selector, &mut JsonScanner::default()).ok()??.text.into_owned())
-}
-
-/// The JSON object `json` without white space between its members, and without those in `names`.
-pub(super) fn json_without_fields(json: &str, names: &[String]) -> String {
-    json_without_members(json, |name| names.iter().any(|other| other == name))
-}
-
+/// The JSON object `json` without white space between its members, and without those whose name
+/// `is_named` accepts.
 fn json_without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
     let (mut scanner, mut buffers, mut out) = Default::default();
     let Ok(Some(mut object)) = JsonObject::parse(json.as_bytes(), &mut scanner, &mut buffers)
@@ -518,7 +406,7 @@ fn json_without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
 }
 
 /// The text of the member `name` of the JSON object `json`, as it is written.
-pub(super) fn json_field_text<'j>(json: &'j str, name: &String) -> Option<&'j str> {
+pub(crate) fn json_field_text<'j>(json: &'j str, name: &String) -> Option<&'j str> {
     let found = JsonScanner::default().value_at_path(
         json.as_bytes(),
         slice::from_ref(name),
@@ -535,10 +423,9 @@ fn apply_field_transform(
     scratch: &mut TransformBuffers,
 ) -> Result<Option<Vec<u8>>, ScanError> {
     let mut out = scratch.take_payload_buffer();
-    let TransformBuffers { scanner, spare_object_buffers: buffers, .. } = scratch;
     let mut editor = FieldEditor {
-        scanner,
-        spare_object_buffers: buffers,
+        scanner: &mut scratch.fields.scanner,
+        spare_object_buffers: &mut scratch.spare_object_buffers,
         message_id_and_origin_us: identity,
         original_payload_len: payload.len(),
     };

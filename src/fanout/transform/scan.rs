@@ -13,6 +13,8 @@ use serde::de::IgnoredAny;
 use super::encode::AvroMismatch;
 use super::growth::MAX_INPUT_GROWTH_BYTES;
 use crate::config::JsonType;
+use crate::config::rules::RuleValue;
+use crate::fanout::rules::MAX_SEARCHED_BYTES;
 
 /// The deepest nesting of a field's value under [`JsonDepthLimit::Limited`]. This is the fixed
 /// limit of the JSON parser, the crate `jiter`.
@@ -53,6 +55,8 @@ pub(crate) enum ScanError {
     TooManyElements(usize),
     #[error("its messages grow by more than {} MiB in all", MAX_INPUT_GROWTH_BYTES >> 20)]
     TooMuchOutput,
+    #[error("the tests contains and regex would read over {} MiB", MAX_SEARCHED_BYTES >> 20)]
+    TooMuchToSearch,
 }
 
 impl ScanError {
@@ -83,14 +87,14 @@ pub(super) struct JsonMember {
 
 /// A JSON scanner that keeps its buffer for unescaped strings between payloads.
 #[derive(Debug, Default)]
-pub(super) struct JsonScanner {
+pub(in crate::fanout) struct JsonScanner {
     unescape_buffer: Vec<u8>,
 }
 
 impl JsonScanner {
     /// The JSON text of the value at `path`, which leads through objects only. The whole of `json`
     /// must be well-formed.
-    pub fn value_at_path<'j>(
+    pub(super) fn value_at_path<'j>(
         &mut self,
         json: &'j [u8],
         path: &[String],
@@ -100,13 +104,29 @@ impl JsonScanner {
     }
 
     /// Like [`JsonScanner::value_at_path`], but returns the value's byte range in `json`.
-    pub fn range_at_path(
+    pub(super) fn range_at_path(
         &mut self,
         json: &[u8],
         path: &[String],
         nesting: JsonDepthLimit,
     ) -> Result<Option<Range<usize>>, ScanError> {
         self.scan_with_cursor(json, nesting, |cursor| cursor.range_at_path(path))
+    }
+
+    /// Finds all fields among `values` in one pass. `ranges` gets the byte range of each at its
+    /// index, and an empty range for one that is absent. There may be at most 64 values.
+    pub fn find_fields(
+        &mut self,
+        json: &[u8],
+        values: &[RuleValue],
+        ranges: &mut Vec<Range<usize>>,
+    ) -> Result<(), ScanError> {
+        ranges.resize(values.len(), 0..0);
+        let fields = values.iter().filter(|value| value.name.field_path().is_some());
+        let wanted = fields.fold(0, |bits, value| bits | 1 << value.number);
+        self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
+            cursor.find_fields(values, wanted, 0, ranges)
+        })
     }
 
     /// Calls `found` with the byte range of each element of the array `json`.
@@ -127,7 +147,7 @@ impl JsonScanner {
 
     /// Passes each member of an object to `found`, and appends its unescaped name to `names`.
     /// Returns whether `json` is an object.
-    pub fn for_each_object_member(
+    pub(super) fn for_each_object_member(
         &mut self,
         json: &[u8],
         names: &mut String,
@@ -231,6 +251,39 @@ impl JsonCursor<'_> {
         Ok(found)
     }
 
+    /// Consumes the value to which the first `depth` keys of some paths lead. `wanted` has a bit
+    /// for each of those paths, at the index of its entry in `values`.
+    fn find_fields(
+        &mut self,
+        values: &[RuleValue],
+        wanted: u64,
+        depth: usize,
+        ranges: &mut [Range<usize>],
+    ) -> Result<(), JiterError> {
+        let next_key = |index: usize| values[index].name.field_path()?.get(depth);
+        let is_object = self.jiter.peek()? == Peek::Object;
+        let start = self.byte_offset();
+        // What an earlier member with the same key has given no longer counts.
+        set_bits(wanted).for_each(|index| ranges[index] = 0..0);
+        if is_object && set_bits(wanted).any(|index| next_key(index).is_some()) {
+            let mut next = self.jiter.known_object()?;
+            while let Some(key) = next {
+                let inner = set_bits(wanted).filter(|it| next_key(*it).is_some_and(|it| it == key));
+                match inner.fold(0, |bits, index| bits | 1 << index) {
+                    0 => _ = self.skip_value()?,
+                    inner => self.find_fields(values, inner, depth + 1, ranges)?,
+                }
+                next = self.jiter.next_key()?;
+            }
+        } else {
+            self.skip_value()?;
+        }
+        for index in set_bits(wanted).filter(|index| next_key(*index).is_none()) {
+            ranges[index] = start..self.byte_offset();
+        }
+        Ok(())
+    }
+
     /// Consumes one value and returns its byte range.
     #[inline]
     fn skip_value(&mut self) -> Result<Range<usize>, JiterError> {
@@ -254,6 +307,15 @@ impl JsonCursor<'_> {
         self.jiter = Jiter::new(&self.json[self.parser_start_offset..]);
         Ok(())
     }
+}
+
+/// The positions of the bits that are set, from the lowest.
+fn set_bits(mut bits: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let lowest = (bits != 0).then(|| bits.trailing_zeros() as usize)?;
+        bits &= bits - 1;
+        Some(lowest)
+    })
 }
 
 fn is_too_deep(error: &JiterError) -> bool {

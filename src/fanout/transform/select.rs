@@ -1,39 +1,65 @@
-//! Finds the value that routes a message: a field of a JSON payload or of a form, or a header.
+//! Finds a value that routes a message: a field of a JSON payload or of a form, or a header.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use super::scan::{JsonDepthLimit, JsonScanner, ScanError, json_type_of};
-use crate::config::{JsonType, Selector};
+use crate::config::rules::ValueKind;
+use crate::config::{DeliveryPlan, JsonType, Selector};
 use crate::fanout::naming::shortened;
 
 const FORM_CONTENT_TYPE: &[u8] = b"application/x-www-form-urlencoded";
 /// The field of a form in which GitHub and Slack send their JSON.
 const FORM_FIELD_WITH_JSON: &str = "payload";
 
-/// A JSON string, number or boolean, or a header's value, that selects a route or a partition.
+/// A value that routing has read in a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RoutingScalar<'a> {
+pub(crate) struct MessageValue<'a> {
     /// The value as text. A string is unescaped and has no quotes; other values are as written.
     pub text: Cow<'a, [u8]>,
-    is_string: bool,
+    pub kind: ValueKind,
 }
 
-impl RoutingScalar<'_> {
-    fn into_owned(self) -> RoutingScalar<'static> {
-        RoutingScalar { text: Cow::Owned(self.text.into_owned()), is_string: self.is_string }
+impl<'a> MessageValue<'a> {
+    pub const NULL: Self = MessageValue { text: Cow::Borrowed(b"null"), kind: ValueKind::NULL };
+    pub const UNREADABLE: Self =
+        MessageValue { text: Cow::Borrowed(b""), kind: ValueKind::Unreadable };
+
+    /// The value with this well-formed JSON text, which is empty if the value is absent.
+    #[inline]
+    pub(in crate::fanout) fn of_json(json: &'a [u8], scanner: &mut JsonScanner) -> Self {
+        let text = match json_type_of(json) {
+            JsonType::Null => return MessageValue::NULL,
+            JsonType::String => {
+                let written = &json[1..json.len() - 1];
+                let unescape = || scanner.with_unescaped_string(json, |it| it.as_bytes().to_vec());
+                let unescaped = written.contains(&b'\\').then(unescape).flatten();
+                unescaped.map_or(written.into(), Cow::Owned)
+            }
+            _ => json.into(),
+        };
+        MessageValue { text, kind: ValueKind::Json(json_type_of(json)) }
+    }
+
+    fn into_owned(self) -> MessageValue<'static> {
+        MessageValue { text: Cow::Owned(self.text.into_owned()), kind: self.kind }
     }
 }
 
-impl fmt::Display for RoutingScalar<'_> {
+impl fmt::Display for MessageValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = shortened(&self.text);
-        if self.is_string { write!(f, "{text:?}") } else { f.write_str(&text) }
+        match self.kind {
+            ValueKind::Text | ValueKind::Json(JsonType::String) => {
+                write!(f, "{:?}", shortened(&self.text))
+            }
+            kind if kind.is_scalar() => f.write_str(&shortened(&self.text)),
+            _ => f.write_str("NULL"),
+        }
     }
 }
 
 /// The parts of a message that a [`Selector`] can name.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MessageParts<'a> {
     pub payload: &'a [u8],
     /// The message's headers, in the encoding of Iggy's user headers.
@@ -43,30 +69,58 @@ pub(crate) struct MessageParts<'a> {
 }
 
 impl<'a> MessageParts<'a> {
-    /// Reads the field or header that `selector` names. Returns `None` if the value is absent,
-    /// null, an array or an object.
+    /// The parts of a message of the source with this plan.
+    #[inline]
+    pub fn of(plan: &DeliveryPlan, payload: &'a [u8], headers: &'a [u8]) -> MessageParts<'a> {
+        MessageParts { payload, headers, may_be_web_form: plan.has_forms }
+    }
+
+    /// Reads the field or header that `selector` names.
     #[inline(always)]
-    pub(super) fn read_selected_value(
+    pub(in crate::fanout) fn read(
         self,
         selector: &Selector,
         scanner: &mut JsonScanner,
-    ) -> Result<Option<RoutingScalar<'a>>, ScanError> {
+    ) -> Result<MessageValue<'a>, ScanError> {
         match selector {
-            Selector::Header(name) => Ok(find_header_value(self.headers, name)),
-            Selector::Field(path) => json_scalar_at_path(self.payload, path, scanner)
+            Selector::Header(name) => {
+                Ok(find_header_value(self.headers, name).unwrap_or(MessageValue::NULL))
+            }
+            Selector::Field(path) => json_value_at_path(self.payload, path, scanner)
                 .or_else(|error| self.read_web_form_field(path, scanner).ok_or(error)),
         }
     }
 
+    /// Like [`MessageParts::read`], for a caller that reads only now and then.
+    pub fn value(self, selector: &Selector) -> Result<MessageValue<'a>, ScanError> {
+        self.read(selector, &mut JsonScanner::default())
+    }
+
+    /// The value as the written rules see it, for which a payload may be nested to any depth.
+    pub fn any_depth(self, selector: &Selector) -> MessageValue<'a> {
+        let scanner = &mut JsonScanner::default();
+        if let Selector::Field(path) = selector
+            && let Ok(json) = scanner.value_at_path(self.payload, path, JsonDepthLimit::Unlimited)
+        {
+            return MessageValue::of_json(json.unwrap_or_default(), scanner);
+        }
+        self.read(selector, scanner).unwrap_or(MessageValue::UNREADABLE)
+    }
+
+    /// The text of a field or header, if it is a string, a number or a boolean.
+    pub fn text(self, selector: &Selector) -> Option<Vec<u8>> {
+        Some(self.value(selector).ok().filter(|it| it.kind.is_scalar())?.text.into_owned())
+    }
+
     /// Reads `path` from a web form. The path starts at a field of the form, or else inside the
-    /// JSON in the field [`FORM_FIELD_WITH_JSON`]. The outer `None` means that the payload is not a
+    /// JSON in the field [`FORM_FIELD_WITH_JSON`]. `None` means that the payload is not a
     /// form with either field.
     #[cold]
-    fn read_web_form_field(
+    pub(in crate::fanout) fn read_web_form_field(
         self,
         path: &[String],
         scanner: &mut JsonScanner,
-    ) -> Option<Option<RoutingScalar<'a>>> {
+    ) -> Option<MessageValue<'a>> {
         let is_form =
             find_header_value(self.headers, "content-type").map_or(self.may_be_web_form, |value| {
                 let media_type = value.text.split(|byte| *byte == b';').next().unwrap_or_default();
@@ -79,42 +133,28 @@ impl<'a> MessageParts<'a> {
         };
         let (json, path) = match field(first) {
             Some(text) if rest.is_empty() => {
-                return Some(Some(RoutingScalar { text: text.into(), is_string: true }));
+                return Some(MessageValue { text: text.into(), kind: ValueKind::Text });
             }
             Some(json) => (json, rest),
             None => (field(FORM_FIELD_WITH_JSON)?, path),
         };
-        Some(json_scalar_at_path(&json, path, scanner).ok()?.map(RoutingScalar::into_owned))
+        Some(json_value_at_path(&json, path, scanner).ok()?.into_owned())
     }
 }
 
 #[inline]
-fn json_scalar_at_path<'j>(
+fn json_value_at_path<'j>(
     json: &'j [u8],
     path: &[String],
     scanner: &mut JsonScanner,
-) -> Result<Option<RoutingScalar<'j>>, ScanError> {
-    let value = scanner.value_at_path(json, path, JsonDepthLimit::Limited)?.unwrap_or_default();
-    Ok(match json_type_of(value) {
-        JsonType::String => {
-            let written = &value[1..value.len() - 1];
-            let unescape = || scanner.with_unescaped_string(value, |text| text.as_bytes().to_vec());
-            let unescaped = written.contains(&b'\\').then(unescape).flatten();
-            Some(RoutingScalar {
-                text: unescaped.map_or(written.into(), Cow::Owned),
-                is_string: true,
-            })
-        }
-        JsonType::Number | JsonType::Boolean => {
-            Some(RoutingScalar { text: value.into(), is_string: false })
-        }
-        JsonType::Null | JsonType::Array | JsonType::Object => None,
-    })
+) -> Result<MessageValue<'j>, ScanError> {
+    let value = scanner.value_at_path(json, path, JsonDepthLimit::Limited)?;
+    Ok(MessageValue::of_json(value.unwrap_or_default(), scanner))
 }
 
 /// Finds a header by name, preferring an exact match to one that differs in case. The search ends
 /// at a truncated header.
-fn find_header_value<'h>(mut encoded: &'h [u8], name: &str) -> Option<RoutingScalar<'h>> {
+fn find_header_value<'h>(mut encoded: &'h [u8], name: &str) -> Option<MessageValue<'h>> {
     let mut next = || {
         let (kind, rest) = encoded.split_first()?;
         let (length, rest) = rest.split_first_chunk()?;
@@ -135,7 +175,7 @@ fn find_header_value<'h>(mut encoded: &'h [u8], name: &str) -> Option<RoutingSca
 
 /// Converts an Iggy header value of the given `kind` to text. Numbers are stored in little-endian
 /// order.
-fn decode_header_value(kind: u8, bytes: &[u8]) -> Option<RoutingScalar<'_>> {
+fn decode_header_value(kind: u8, bytes: &[u8]) -> Option<MessageValue<'_>> {
     let widened = |fill: u8| {
         let mut all = [fill; 16];
         all.get_mut(..bytes.len())?.copy_from_slice(bytes);
@@ -150,7 +190,8 @@ fn decode_header_value(kind: u8, bytes: &[u8]) -> Option<RoutingScalar<'_>> {
         9..=13 => u128::from_le_bytes(widened(0)?).to_string(),
         14 => f32::from_le_bytes(bytes.try_into().ok()?).to_string(),
         15 => f64::from_le_bytes(bytes.try_into().ok()?).to_string(),
-        _ => return Some(RoutingScalar { text: bytes.into(), is_string: true }),
+        _ => return Some(MessageValue { text: bytes.into(), kind: ValueKind::Text }),
     };
-    Some(RoutingScalar { text: text.into_bytes().into(), is_string: false })
+    let json_type = if kind == 3 { JsonType::Boolean } else { JsonType::Number };
+    Some(MessageValue { text: text.into_bytes().into(), kind: ValueKind::Json(json_type) })
 }

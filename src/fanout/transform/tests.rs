@@ -85,11 +85,11 @@ impl Rig {
         let Rig { producer, route } = self;
         let Ok(mut prepared) =
             TransformedMessage::new(route, message, &mut producer.transform_buffers, |_, _| {});
-        let route = prepared.route_after_transforms;
+        let routed = producer.router.admit(&mut producer.destinations, prepared.intent());
         let mut payload = Vec::new();
-        (&mut prepared).write_payload(&mut payload, &[]).unwrap();
+        prepared.write_payload(&mut payload, &[]).unwrap();
         prepared.recycle_buffers(&mut producer.transform_buffers);
-        let topic = match producer.route(route, &message) {
+        let topic = match routed {
             Routed::Destination(dest, _) => {
                 producer.destinations()[dest.index()].topic.topic.to_string()
             }
@@ -461,14 +461,11 @@ fn a_byte_order_mark_hides_no_field_and_stays_in_an_unedited_payload() {
         let message = Bytes(0, payload.as_bytes());
         let mut is_mapped = false;
         let observe = |_: &Transform, it: TransformOutcome<'_>| {
-            is_mapped |= matches!(it, TransformOutcome::Mapped(_))
+            is_mapped |= matches!(it, TransformOutcome::Routed(_, Some(_)))
         };
-        let Ok(mut it) =
+        let Ok(it) =
             TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), observe);
-        assert_eq!(
-            (SourceMessage::payload(&&mut it), is_mapped),
-            (Some(expected.as_bytes()), true)
-        );
+        assert_eq!((it.payload(), is_mapped), (Some(expected.as_bytes()), true));
     }
 }
 
@@ -505,9 +502,9 @@ fn the_elements_of_another_array_have_other_positions() {
         let mut scratch = TransformBuffers::default();
         let message = Bytes(2, br#"{"x":[1,1],"y":[2,1]}"#);
         let Ok(mut it) = TransformedMessage::new(&rig.route, message, &mut scratch, |_, _| {});
-        let first = SourceMessage::position(&mut &mut it);
+        let first = it.position();
         assert!(it.advance_to_next_element(&mut scratch, |_, _| {}));
-        (first, SourceMessage::position(&mut &mut it))
+        (first, it.position())
     };
     let (x, y) = (positions("x"), positions("y"));
     assert!(x.0 != x.1 && x.0 != y.0 && x.1 == y.1);

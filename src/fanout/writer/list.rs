@@ -3,14 +3,15 @@
 
 use std::convert::Infallible;
 
-use super::{BatchWriter, MessagePlacement, SourceMessage};
+use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
 use crate::fanout::admission::{Disposition, Reason};
-use crate::fanout::dead_letter::LetterReason;
+use crate::fanout::dead_letter::{LetterReason, letter_header_bytes};
 use crate::fanout::destinations::{Claims, DestId};
+use crate::fanout::producer::Written;
 use crate::fanout::route::{BoundRoute, Routed};
 use crate::fanout::transform::{
-    DEAD_LETTER_HEADER_BYTES, MAX_INPUT_GROWTH_BYTES, ScanError, TransformedMessage,
-    UnreadablePayload, max_messages_per_payload,
+    MAX_INPUT_GROWTH_BYTES, ScanError, TransformedMessage, UnreadablePayload,
+    max_messages_per_payload,
 };
 use crate::status::outcomes::Outcomes;
 
@@ -34,8 +35,7 @@ pub(crate) struct MessageListRefusal {
     /// Why admission refuses that message, or `None` if it has no destination or is `unreadable`.
     pub reason: Option<Reason>,
     pub unreadable: Option<UnreadablePayload>,
-    /// Describes the payload field that chose the message's destination, with its value, for the
-    /// error text.
+    /// Describes the values that chose the message's destination, for the error text.
     pub routing_field_description: Option<String>,
 }
 
@@ -57,6 +57,8 @@ pub(crate) struct AdmittedMessageList {
     claims: Claims,
     /// The bytes that transforms and dead-letter headers may still add to the list.
     room_for_growth: usize,
+    /// The bytes that are counted for the headers of one dead letter.
+    letter_bytes: usize,
 }
 
 impl AdmittedMessageList {
@@ -70,6 +72,7 @@ impl AdmittedMessageList {
             uncounted_outcomes: writer.producer.outcomes.empty(),
             claims: Claims::default(),
             room_for_growth: MAX_INPUT_GROWTH_BYTES,
+            letter_bytes: letter_header_bytes(&writer.producer.plan),
         };
         writer.producer.destinations.begin_claims();
         let placed = list.place_messages(writer, route, messages);
@@ -91,10 +94,10 @@ impl AdmittedMessageList {
             writer.for_each_transformed::<M, MessageListRefusal>(
                 route,
                 message,
-                |writer, route, message| {
-                    let place = self.place_next_message(writer, route, message)?;
+                |writer, message| {
+                    let place = self.place_next_message(writer, message)?;
                     if edits && place.is_some() {
-                        self.take_room(SourceMessage::payload(&message).map_or(0, <[u8]>::len))?;
+                        self.take_room(message.payload().map_or(0, <[u8]>::len))?;
                     }
                     // Forget what the transforms decided. They run again when the list is appended,
                     // and a message that they cannot read must be counted only then.
@@ -110,11 +113,11 @@ impl AdmittedMessageList {
     fn place_next_message<M: SourceMessage>(
         &mut self,
         writer: &mut BatchWriter<'_>,
-        route: &BoundRoute,
         message: &mut TransformedMessage<'_, M>,
     ) -> Result<Option<MessagePlacement>, MessageListRefusal> {
         let index = self.message_placements.len();
         message.decisions.unreadable_but_passed = None;
+        count_rule(&mut self.uncounted_outcomes, message);
         if let Some(why) = message
             .decisions
             .unreadable_and_refused
@@ -129,35 +132,38 @@ impl AdmittedMessageList {
                     routing_field_description: None,
                 });
             }
-            self.take_room(dest.map_or(0, |_| DEAD_LETTER_HEADER_BYTES))?;
+            self.take_room(dest.map_or(0, |_| self.letter_bytes))?;
             return Ok(dest.map(|dest| {
                 MessagePlacement::without_dead_letter(dest, writer.producer.any_partition(dest))
             }));
         }
-        let reason =
-            match writer.route_and_count(route, &message, Some(&mut self.uncounted_outcomes)) {
-                Routed::Destination(dest, choice) => {
-                    return Ok(Some(MessagePlacement::without_dead_letter(dest, choice)));
-                }
-                Routed::DeadLetter(dest, why) => {
-                    self.take_room(DEAD_LETTER_HEADER_BYTES)?;
-                    let reason = LetterReason::Refused(why);
-                    return Ok(Some(writer.place_dead_letter(route, &message, dest, reason)));
-                }
-                Routed::Unmatched(dest) if writer.producer.router.dead_letter() == Some(dest) => {
-                    self.take_room(DEAD_LETTER_HEADER_BYTES)?;
-                    let reason = LetterReason::NoDestination;
-                    return Ok(Some(writer.place_dead_letter(route, &message, dest, reason)));
-                }
-                Routed::Dropped(_) => return Ok(None),
-                Routed::Held(.., reason) => Some(reason),
-                Routed::Unmatched(_) => None,
-            };
+        if message.is_dropped() {
+            return Ok(None);
+        }
+        let reason = match writer.admit_and_count(message, Some(&mut self.uncounted_outcomes)) {
+            Routed::Destination(dest, choice) => {
+                return Ok(Some(MessagePlacement::without_dead_letter(dest, choice)));
+            }
+            Routed::DeadLetter(dest, why) => {
+                self.take_room(self.letter_bytes)?;
+                let reason = LetterReason::Refused(why);
+                return Ok(Some(writer.place_dead_letter(message, dest, reason)));
+            }
+            Routed::Unmatched(dest) if writer.producer.router.dead_letter() == Some(dest) => {
+                self.take_room(self.letter_bytes)?;
+                let reason = LetterReason::NoDestination;
+                return Ok(Some(writer.place_dead_letter(message, dest, reason)));
+            }
+            Routed::Dropped(_) => return Ok(None),
+            Routed::Held(.., reason) => Some(reason),
+            Routed::Unmatched(_) => None,
+        };
         Err(MessageListRefusal {
             refused_message_index: index,
             reason,
             unreadable: None,
-            routing_field_description: message.routed_field(),
+            routing_field_description: Some(message.describe_routing_values())
+                .filter(|it| !it.is_empty()),
         })
     }
 
@@ -197,7 +203,7 @@ impl AdmittedMessageList {
         writer.producer.destinations.grant(self.claims);
         writer.producer.outcomes.merge(self.uncounted_outcomes);
         let mut places = self.message_placements.into_iter();
-        for message in messages {
+        for mut message in messages {
             if let (
                 false,
                 Some(&Some(MessagePlacement {
@@ -208,7 +214,10 @@ impl AdmittedMessageList {
             ) = (edits, places.as_slice().first())
             {
                 places.next();
-                writer.write_to_record(route, message, dest, choice, &[])?;
+                let written = writer.write_to_record(&mut message, &[], dest, choice, &[]);
+                if !matches!(written, Ok(Written::Added)) {
+                    writer.handle_unwritten(route, None, message, written)?;
+                }
                 continue;
             }
             // Run the transforms a second time, because keeping every transformed payload of the
@@ -216,12 +225,12 @@ impl AdmittedMessageList {
             writer.for_each_transformed::<M, M::Error>(
                 route,
                 message,
-                |writer, route, message| match (
+                |writer, message| match (
                     places.next().flatten(),
                     message.decisions.unreadable_and_refused,
                 ) {
-                    (_, Some(_)) => writer.refuse_unreadable(route, message),
-                    (Some(place), None) => writer.write_admitted(route, message, place),
+                    (_, Some(_)) => writer.refuse_unreadable(message),
+                    (Some(place), None) => writer.write_admitted(message, place),
                     (None, None) => {
                         message.decisions.unreadable_but_passed = None;
                         Ok(())
@@ -234,5 +243,5 @@ impl AdmittedMessageList {
 }
 
 fn may_change_payload(route: &BoundRoute) -> bool {
-    route.base_route_and_transforms().is_some_and(|(_, transforms)| transforms.may_change_payload())
+    route.transforms.as_ref().is_some_and(|transforms| transforms.may_change_payload())
 }

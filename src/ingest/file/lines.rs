@@ -15,7 +15,7 @@ use super::io::{Position, shown};
 use crate::config::{FileFormat, FilePlan};
 use crate::fanout::admission::Disposition;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::{BatchWriter, SourceMessage};
+use crate::fanout::writer::{BatchWriter, MessageOrigin, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
@@ -88,9 +88,11 @@ pub(super) struct Stamp<'a> {
     pub labels: &'a Labels,
 }
 
-/// The encoded user headers and the partition key of a log's lines.
-#[derive(Default)]
+/// The name of a log, and the encoded user headers and the partition key of its lines.
+#[derive(Clone, Default)]
 pub(super) struct Labels {
+    /// The path under which the log is written, which a rotation does not change.
+    name: Vec<u8>,
     headers: Vec<u8>,
     key: Option<String>,
 }
@@ -103,8 +105,9 @@ impl Labels {
             let cut = text.ceil_char_boundary(text.len().saturating_sub(u8::MAX.into()));
             encode_header(&mut headers, header, &text[cut..]);
         }
-        let hash = || XxHash32::oneshot(0, name.as_os_str().as_encoded_bytes());
-        Labels { headers, key: plan.is_keyed.then(|| hash().to_string()) }
+        let name = name.as_os_str().as_encoded_bytes().to_vec();
+        let key = plan.is_keyed.then(|| XxHash32::oneshot(0, &name).to_string());
+        Labels { name, headers, key }
     }
 }
 
@@ -276,8 +279,7 @@ impl Output<'_, '_> {
     }
 
     fn send_joined(&mut self, stream: usize, line: &Partial) -> Option<u64> {
-        let Labels { headers, key } = self.file.labels;
-        let mut labels = Labels { headers: headers.clone(), key: key.clone() };
+        let mut labels = self.file.labels.clone();
         encode_header(&mut labels.headers, "stream", STREAMS[stream]);
         encode_header(&mut labels.headers, "time", &line.time);
         let file = Stamp { path: &line.path, salt: line.salt, labels: &labels, ..self.file };
@@ -329,6 +331,10 @@ impl SourceMessage for Line<'_> {
     fn key(&self) -> Vec<u8> {
         let path = self.file.path.to_string_lossy();
         serde_json::json!({ "path": path, "offset": self.offset }).to_string().into_bytes()
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        MessageOrigin::File(&self.file.labels.name)
     }
 
     fn describe(&self) -> String {

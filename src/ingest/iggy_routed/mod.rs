@@ -53,7 +53,7 @@ use crate::batch::TopicName;
 use crate::config::{RoutedMirrorPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp;
-use crate::fanout::writer::SourceMessage;
+use crate::fanout::writer::{MessageOrigin, SourceMessage};
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::evidence::Evidence;
@@ -533,6 +533,10 @@ impl SourceMessage for UpstreamMessage<'_> {
 
     fn write_headers(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.view.user_headers);
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        MessageOrigin::Topic { stream: &self.topic.stream, topic: self.topic.topic.as_bytes() }
     }
 
     fn describe(&self) -> String {

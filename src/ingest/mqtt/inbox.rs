@@ -14,7 +14,7 @@ use super::io::{Ack, Defect, Publish};
 use crate::config::{MqttPlan, MqttProtocol};
 use crate::fanout::admission::Disposition;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::SourceMessage;
+use crate::fanout::writer::{MessageOrigin, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::io::{Action, SourceCtx};
@@ -235,6 +235,10 @@ impl SourceMessage for Received<'_> {
         let is_text = defect.is_none() || str::from_utf8(topic).is_ok();
         encode_in_pieces(out, "mqtt.topic", if is_text { KIND_STRING } else { KIND_RAW }, topic);
         out.extend_from_slice(&self.publish.property_headers);
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        MessageOrigin::Topic { stream: "", topic: &self.publish.topic }
     }
 
     fn describe(&self) -> String {

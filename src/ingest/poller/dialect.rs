@@ -8,6 +8,7 @@ use std::fmt::Display;
 use serde::{Deserialize, Serialize};
 
 use super::io::{Answer, Query};
+use crate::fanout::writer::PayloadDefect;
 use crate::ingest::cursor::Entry;
 use crate::ingest::source::SourceError;
 use crate::status::reason::{self, Reason};
@@ -112,8 +113,23 @@ pub(super) struct Row {
     pub entry: Entry,
     /// Set in the last row of a complete group.
     pub closes: Option<Place>,
-    /// Or why the source stops at this row. `None` if the row was sent before.
-    pub payload: Option<Result<Vec<u8>, (Reason, String)>>,
+    /// Or what is wrong with the row. `None` if the row was sent before.
+    pub payload: Option<Result<Vec<u8>, BadRow>>,
+}
+
+/// A row that gives no payload.
+#[derive(Debug)]
+pub(super) struct BadRow {
+    pub reason: Reason,
+    pub why: String,
+    /// Set if the row can become a dead letter instead of stopping the source.
+    pub defect: Option<PayloadDefect>,
+}
+
+impl From<BadRow> for SourceError {
+    fn from(row: BadRow) -> SourceError {
+        SourceError::BadMessage(row.reason, row.why)
+    }
 }
 
 impl Page {

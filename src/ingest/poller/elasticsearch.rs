@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use twox_hash::XxHash3_128;
 
-use super::dialect::{Cause, Dialect, IsSent, Page, Place, Row, Span, bad_reply, quoted};
+use super::dialect::{BadRow, Cause, Dialect, IsSent, Page, Place, Row, Span, bad_reply, quoted};
 use super::io::{NAME_SIGNS, Query, percent_encoded};
 use crate::config::SearchPlan;
 use crate::ingest::cursor::Entry;
@@ -247,7 +247,8 @@ impl Hit<'_> {
         }
         let unsuited = |what: &str| {
             let name = quoted(&format!("document {:?} of index {:?}", self.id, self.index));
-            Err((reason::UPSTREAM_UNSUITED, format!("{name} {what}")))
+            let why = format!("{name} {what}");
+            Err(BadRow { reason: reason::UPSTREAM_UNSUITED, why, defect: None })
         };
         let payload = match self.source {
             _ if sort_bytes > MAX_SORT_BYTES => unsuited("has a tie-breaker above 64KiB"),

@@ -20,9 +20,10 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use twox_hash::XxHash3_128;
 
-use super::dialect::{Cause, Dialect, IsSent, Page, Place, Row, Span, quoted};
+use super::dialect::{BadRow, Cause, Dialect, IsSent, Page, Place, Row, Span, quoted};
 use super::io::{NAME_SIGNS, Query, percent_encoded};
 use crate::config::{CellFormat, InfluxPlan, InfluxVersion};
+use crate::fanout::writer::PayloadDefect;
 use crate::ingest::cursor::Entry;
 use crate::ingest::source::SourceError;
 use crate::status::reason;
@@ -164,11 +165,14 @@ impl Influx {
                     let advice = "divide the query among several sources";
                     let detail =
                         format!("more than {MAX_TIES} rows have the time {time}; {advice}");
-                    Some(Err((reason::UPSTREAM_UNSUITED, detail)))
+                    Some(Err(BadRow {
+                        reason: reason::UPSTREAM_UNSUITED,
+                        why: detail,
+                        defect: None,
+                    }))
                 } else {
-                    let explain = |why| (reason::PAYLOAD_COLUMN, format!("a row at {time} {why}"));
                     let is_new = !is_imported && !is_sent(&entry);
-                    is_new.then(|| self.payload(&point.record).map_err(explain))
+                    is_new.then(|| self.payload(&point.record, time))
                 };
                 let is_last = number == group.len() && Some(time) != horizon;
                 let closes = is_last.then(|| Place::behind(time));
@@ -180,11 +184,20 @@ impl Influx {
         Ok(page)
     }
 
-    fn payload(&self, record: &impl Record) -> Result<Vec<u8>, String> {
+    fn payload(&self, record: &impl Record, time: Timestamp) -> Result<Vec<u8>, BadRow> {
         let Some(column) = &self.plan.payload_column else { return Ok(record.whole(&self.plan)) };
         let format = self.plan.payload_format;
-        let text = record.cell(column, format).ok_or_else(|| format!("lacks column {column:?}"))?;
-        let refuse = |form| format!("has a value in column {column:?} that is not {form}");
+        let bad_row = |why: String, defect| BadRow {
+            reason: reason::PAYLOAD_COLUMN,
+            why: format!("a row at {time} {why}"),
+            defect: Some(defect),
+        };
+        let lacks = || bad_row(format!("lacks column {column:?}"), PayloadDefect::Missing);
+        let text = record.cell(column, format).ok_or_else(lacks)?;
+        let refuse = |form| {
+            let why = format!("has a value in column {column:?} that is not {form}");
+            bad_row(why, PayloadDefect::Invalid(text.clone().into_bytes()))
+        };
         match format {
             CellFormat::Base64 => STANDARD.decode(&text).map_err(|_| refuse("base64")),
             CellFormat::Json if !text.is_empty() && !is_json(&text) => Err(refuse("JSON")),

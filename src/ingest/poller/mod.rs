@@ -73,7 +73,7 @@ pub(crate) fn probe(
         let answer = fetch(&pager.dialect.query(&span));
         let Some(mut page) = pager.handle_answer(&span, answer, &|_| false)? else { continue };
         match page.rows.pop_front().and_then(|row| row.payload) {
-            Some(Err((reason, why))) => return Err(SourceError::BadMessage(reason, why)),
+            Some(Err(row)) => return Err(row.into()),
             Some(Ok(_)) => return Ok(true),
             None if page.has_more => after = page.window_end.map(Place::behind).or(after),
             None => return Ok(false),

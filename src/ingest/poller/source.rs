@@ -13,14 +13,14 @@ use twox_hash::XxHash3_128;
 
 use super::audit::Audit;
 use super::checkpoint::Saved;
-use super::dialect::{Page, Row, Span, shown};
+use super::dialect::{BadRow, Page, Row, Span, shown};
 use super::io::Answer;
 use super::pager::Pager;
 use super::pager_of;
 use super::scan::Scan;
 use crate::config::{PollerPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::SourceMessage;
+use crate::fanout::writer::{PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
@@ -262,22 +262,19 @@ impl Source for Poller {
             }
             let Some(row) = page.rows.pop_front_if(|row| self.scan.has_room(row)) else { break };
             let Row { id, entry, closes, payload } = row;
-            let payload = payload.transpose();
-            let payload = payload.map_err(|(reason, why)| SourceError::BadMessage(reason, why))?;
-            if let Some(payload) = &payload {
-                let id = (id ^ self.salt).max(1);
+            let is_new = payload.is_some();
+            if let Some(payload) = payload {
                 let time = Timestamp(entry.value);
-                let message = Found { id, read_at: cx.now.wall.0, time, payload };
-                if payload.is_empty() {
-                    let text = format!("{} has an empty payload: skipped", message.describe());
-                    cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &text);
-                    cx.request(Action::CountError(text));
-                } else {
-                    let Ok(()) = cx.batch.append(route, message);
-                }
+                let id = (id ^ self.salt).max(1);
+                append_row(
+                    cx,
+                    route,
+                    Found { id, read_at: cx.now.wall.0, time, payload: &[] },
+                    payload,
+                )?;
                 self.newest = self.newest.max(Some(time));
             }
-            self.scan.advance(entry, closes, payload.is_some());
+            self.scan.advance(entry, closes, is_new);
         }
         if page.rows.front().is_some_and(|row| self.scan.has_room(row)) {
             return Ok(Polled::More);
@@ -368,6 +365,34 @@ impl Source for Poller {
     }
 }
 
+/// Appends a row with its payload. A row that has none may become a dead letter.
+fn append_row(
+    cx: &mut SourceCtx<'_>,
+    route: &BoundRoute,
+    row: Found<'_>,
+    payload: Result<Vec<u8>, BadRow>,
+) -> Result<(), SourceError> {
+    match payload {
+        Ok(payload) if payload.is_empty() => {
+            let text = format!("{} has an empty payload: skipped", row.describe());
+            if !cx.batch.dead_letter_defective(route, row, PayloadDefect::Missing) {
+                cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &text);
+                cx.request(Action::CountError(text));
+            }
+        }
+        Ok(payload) => {
+            let Ok(()) = cx.batch.append(route, Found { payload: &payload, ..row });
+        }
+        Err(mut bad) => {
+            let defect = bad.defect.take();
+            if !defect.is_some_and(|defect| cx.batch.dead_letter_defective(route, row, defect)) {
+                return Err(bad.into());
+            }
+        }
+    }
+    Ok(())
+}
+
 /// One row as a message.
 struct Found<'a> {
     id: u128,
@@ -396,6 +421,10 @@ impl SourceMessage for Found<'_> {
     fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
         out.extend_from_slice(self.payload);
         Ok(())
+    }
+
+    fn key(&self) -> Vec<u8> {
+        format!("{{\"time\":\"{}\"}}", self.time).into_bytes()
     }
 
     fn describe(&self) -> String {

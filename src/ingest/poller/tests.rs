@@ -91,7 +91,7 @@ impl Reader {
         let Some(mut page) = page.map_err(|it| format!("{it:?}"))? else { return Ok(payloads) };
         self.scan.begin(&page, UNTIL);
         while let Some(row) = page.rows.pop_front() {
-            let payload = row.payload.transpose().map_err(|(_, why)| why)?;
+            let payload = row.payload.transpose().map_err(|bad| bad.why)?;
             self.scan.advance(row.entry, row.closes, payload.is_some());
             payloads.extend(payload.map(|it| String::from_utf8_lossy(&it).into_owned()));
         }

@@ -3,7 +3,7 @@
 use super::finding::{Finding, Level};
 use super::fix::Fix;
 use crate::config::TableName;
-use crate::fanout::route::RouteError;
+use crate::fanout::route::{RouteError, WRITTEN_RULES};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
@@ -22,10 +22,17 @@ pub(crate) fn refused(finding: Finding) -> SourceError {
 /// A table has lost a column that routing reads.
 pub(crate) fn unroutable(schema: &str, name: &str, error: &RouteError) -> SourceError {
     let table = toml_text(&TableName { schema: schema.into(), name: name.into() }.to_string());
-    let fix = Fix::setting(format!(
-        "rows that were written without the column stay without it: give them a destination with \
-         `{table} = <default>` in [sources.<source>.routing.by_table]"
-    ));
+    let cause = "rows that were written without the column stay without it";
+    // An entry in `by_table` does not help, because the written rules are tried before it.
+    let fix = Fix::setting(match error.key == WRITTEN_RULES {
+        true => format!(
+            "{cause}: remove the column from the rules, or put a rule for the table above them"
+        ),
+        false => format!(
+            "{cause}: give them a destination with `{table} = <default>` in \
+             [sources.<source>.routing.by_table]"
+        ),
+    });
     let fix = fix.or("change the routing");
     let problem = fix.problem(reason::ROUTING_COLUMN_MISSING, error.to_string());
     SourceError::of(SourceError::BadMessage, problem)

@@ -400,6 +400,7 @@ impl Setup {
             inventory: &self.inventory,
             unwritable: &self.unwritable,
             options: &self.options,
+            rules: self.moves.as_ref().map(RowMoves::rules),
         }
     }
 
@@ -484,7 +485,8 @@ impl Setup {
         let options = &self.options;
         let reads_by_them =
             options.decoder == Decoder::TestDecoding || options.binary || options.row_keys;
-        let names_some = !options.routed.columns.is_empty() || options.payload_column.is_some();
+        let names_some =
+            !self.identities().routing_columns().is_empty() || options.payload_column.is_some();
         let names_some = names_some || !self.column_check.rules.is_empty();
         let names_some = names_some || self.moves.as_ref().is_some_and(RowMoves::has_route_columns);
         let generates = self.tables.iter().any(|table| table.has_generated_column);

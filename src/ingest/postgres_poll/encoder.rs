@@ -11,7 +11,7 @@ use crate::config::{PollPlan, TableSelection};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
-use crate::fanout::writer::{BatchWriter, SourceMessage};
+use crate::fanout::writer::{BatchWriter, MessageOrigin, PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
 use crate::ingest::postgres::envelope::{
@@ -348,6 +348,14 @@ impl SourceMessage for PolledRowMessage<'_> {
 
     fn key(&self) -> Vec<u8> {
         self.envelope.key(self.row)
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        MessageOrigin::Change("SELECT")
+    }
+
+    fn payload_defect(&self, error: &Self::Error) -> Option<PayloadDefect> {
+        self.envelope.payload_defect(self.row, error)
     }
 
     fn describe(&self) -> String {

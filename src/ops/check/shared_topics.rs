@@ -2,8 +2,9 @@
 //! database do. A TRUNCATE names only its table, so it removes the rows of both at a consumer.
 
 use crate::batch::TopicName;
+use crate::config::rules::DestinationTemplate;
 use crate::config::selection::NamePattern;
-use crate::config::{EnvelopePlan, RoutedPlan, TableName};
+use crate::config::{DeliveryPlan, EnvelopePlan, RoutedPlan, TableName};
 use crate::ops::finding::{Class, Finding};
 
 pub(super) fn warnings(sources: &[RoutedPlan]) -> Vec<Finding> {
@@ -74,19 +75,11 @@ fn common_tables(source: &RoutedPlan, other: &RoutedPlan) -> Vec<TableName> {
 
 /// The topics that can get rows of `table`. A `*` stands for a name that the rows choose.
 fn topics(source: &RoutedPlan, table: &TableName) -> Vec<TopicName> {
-    let plan = &source.delivery;
-    if let Some(topic) = plan.destination_of_table(&table.schema, &table.name) {
-        return vec![topic];
-    }
-    let routing = &plan.routing;
-    let chosen = routing.default.as_ref().map(|default| {
-        let stream = if routing.stream_column.is_some() { "*" } else { &*default.stream };
-        let topic = if routing.topic_column.is_some() { "*" } else { &*default.topic };
-        TopicName::new(stream, topic)
-    });
-    let named_after_value = plan.value_template().map(|template| template.destination("*"));
-    let literal = plan.targets().chain(&routing.default).cloned();
-    chosen.into_iter().chain(named_after_value).chain(literal).collect()
+    let DeliveryPlan { rules, routing, .. } = &*source.delivery;
+    let TableName { schema, name } = table;
+    let default = routing.default.clone().filter(|_| rules.may_miss_table(schema, name));
+    let of_rules = rules.destinations_of_table(schema, name);
+    of_rules.iter().map(DestinationTemplate::pattern).chain(default).collect()
 }
 
 fn overlap(one: &TopicName, other: &TopicName) -> bool {

@@ -418,6 +418,7 @@ impl RoutedFeed {
             stages: self.runner.stage_latencies.clone(),
             outlet: producer.counters(),
             outcomes: producer.outcomes.clone(),
+            rules: plan.rules.clone(),
             destinations: producer.destinations(),
             topics_acking_from_memory: producer.topics_acking_from_memory(),
             last_error: last_error.into(),

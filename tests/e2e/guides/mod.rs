@@ -169,7 +169,7 @@ fn receive_webhooks() {
     let replies = reader.follow(&mut others, "Stripe and Slack", 1);
     assert!(replies.ends_with(r#"{"challenge":"abc"}"#), "{replies}");
     for (stream, topic, payload) in [
-        ("github", "pushes", r#"{"repository":{"id":1}}"#),
+        ("github", "push", r#"{"repository":{"id":1}}"#),
         ("stripe", "invoices", r#"{"type":"invoice.paid","data":{"object":{}}}"#),
         ("slack", "messages", r#"{"event":{"type":"message"}}"#),
     ] {

@@ -17,6 +17,8 @@ fn publish_by_a_captured_table_and_by_logical_message() {
     let Some(mut reader) = with_postgres("publish_by_a_captured_table") else { return };
     reader.follow_all(Page::open("guides/outbox"));
     assert_event(&reader, "orders", "placed");
+    assert_eq!(arrived(&reader, "shop", "customers", 1)[0].payload, json!({"user": 3}));
+    assert_eq!(arrived(&reader, "shop", "orders.large", 1)[0].payload, json!({"total": 5000}));
     reader.stop();
 
     let heading = "An outbox of logical messages";

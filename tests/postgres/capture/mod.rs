@@ -27,6 +27,7 @@ mod renames;
 mod repairs;
 mod routing;
 mod rows;
+mod rules;
 mod schemas;
 mod second;
 mod servers;

@@ -11,7 +11,7 @@ use regex::{Captures, Regex};
 use crate::config::describe::keys::{self, OUTLINES, PLACEHOLDER, TABLES};
 use crate::manual;
 
-const PAGES: [&str; 2] = ["config.md", "transforms.md"];
+const PAGES: [&str; 3] = ["config.md", "routing.md", "transforms.md"];
 
 /// One page, with the heading above each table and key that its markers name.
 struct Page<'p> {

@@ -67,8 +67,9 @@ fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
     let mut count = 0;
     let headers = Regex::new(r"\[+([^\[\]]+)\]+|the top level").unwrap();
     // The path without the names that the user chooses.
-    let named =
-        Regex::new(r"(sources|clusters|by_table|by_prefix|mapping)\.(\x22.*\x22|[^.]+)|\[\d+\]");
+    let named = Regex::new(
+        r"(sources|clusters|by_table|by_prefix|mapping|when)\.(\x22.*\x22|[^.]+)|\[\d+\]",
+    );
     let named = named.unwrap();
     // The sample has only `fields`, whose tables are also those of `paths`.
     let shape =
@@ -83,6 +84,8 @@ fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
         // These would make the source another kind, or end its reading with an error of their own.
         let is_special = |key: &str| match *table {
             "iggy" => ["routing", "transforms"].contains(&key),
+            "rule" => ["schema", "table", "op", "path", "field", "header", "filter", "condition"]
+                .contains(&key),
             "iggy_routed" => keys::names("iggy").contains(&key),
             _ => false,
         };

@@ -41,10 +41,13 @@ fn an_established_topic_keeps_its_place_against_names_that_come_first() {
 }
 
 #[test]
-fn a_lower_limit_leaves_the_oldest_topics_their_places() {
+fn topics_above_the_limit_keep_their_places() {
     let (mut world, _) = restarted(2, "", &["z", "m", "a"]);
-    assert_eq!(world.placed(), ["z", "m"]);
-    assert!(world.told().contains("s/a and all newer ones have no place"));
+    assert_eq!(world.placed(), ["a", "m", "z"]);
+    assert!(world.told().contains("no new topic gets one"));
+    world.batch(&[(1, "x"), (2, "a")]);
+    world.run();
+    assert_eq!((world.ids("s/a"), world.reasons()), (vec![2], vec![("cap", "s/x".to_owned())]));
 }
 
 #[test]
@@ -123,4 +126,11 @@ fn a_full_state_file_keeps_the_oldest_topics() {
     let (world, mut saved) = restarted(5, "", &["z", "m", "a"]);
     world.producer.trim_saved_topics(&mut saved, 2);
     assert_eq!(Vec::from_iter(saved.keys().map(|it| &*it.topic)), ["m", "z"]);
+}
+
+#[test]
+fn a_topic_of_a_former_template_has_no_place() {
+    let plan = crate::config::rules::tests::file_source("[[rules]]\ntopic = 'new.{field.t}'");
+    let can_choose = |topic| plan.can_choose(&TopicName::new("s", topic));
+    assert!(can_choose("new.a") && !can_choose("old.a"));
 }

@@ -8,10 +8,10 @@ const DELETE: &str = "delete_fields.paths = [\"c.email\", [\"a.b\", \"x\"]]";
 /// Why the transforms refuse a payload, if they do.
 fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
     let message = Bytes(2, payload);
-    let Ok(mut it) =
+    let Ok(it) =
         TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), |_, _| {});
     let cause = it.decisions.unreadable_and_refused?.cause;
-    assert_eq!(SourceMessage::payload(&&mut it), Some(&b"null"[..]));
+    assert_eq!(it.payload(), Some(&b"null"[..]));
     Some(cause)
 }
 
@@ -161,16 +161,16 @@ fn what_names_a_row_lacks_the_columns_that_are_removed() {
         let mut config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
         let mut producer = Producer::with_plan(config.routed.remove(0).delivery);
         let route = producer.bind("public", "t", &[("email", true)]).unwrap();
-        let Ok(mut prepared) = TransformedMessage::new(
+        let Ok(message) = TransformedMessage::new(
             &route,
             Row("row 1"),
             &mut TransformBuffers::default(),
             |_, _| {},
         );
-        let message = &mut prepared;
-        assert_eq!(SourceMessage::key(&message), br#"{"id":1}"#);
-        assert_eq!(SourceMessage::describe(&message), r#"row 1, key {"id":1}"#);
-        assert!(SourceMessage::routed_field(&message).is_some_and(|field| !field.contains("hush")));
+        assert_eq!(message.key(), br#"{"id":1}"#);
+        assert_eq!(message.describe(), r#"row 1, key {"id":1}"#);
+        let values = message.describe_routing_values();
+        assert!(!values.is_empty() && !values.contains("hush"), "{values}");
     }
     // A poller's own description shows its whole key, so the default must not include it.
     assert_eq!(SourceMessage::describe_with_key(&Bytes(2, b"[]"), "k"), "a row, key k");

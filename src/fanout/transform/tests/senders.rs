@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::config::Selector;
 use crate::fanout::partition::{PartitionRequest, hash};
 use crate::iggy_wire::build::{encode_header, encode_typed};
 
@@ -14,14 +15,12 @@ fn messages(rig: &mut Rig, message: Bytes<'_>) -> Vec<(u128, String, String, Par
     let mut all = Vec::new();
     let mut has_message = !it.is_empty_split();
     while has_message {
-        let route = it.route_after_transforms;
-        let mut message = &mut it;
-        let topic = match producer.route(route, &message) {
+        let topic = match producer.router.admit(&mut producer.destinations, it.intent()) {
             Routed::Destination(dest, _) => producer.destinations.at(dest).topic.topic.to_string(),
             _ => "held".to_owned(),
         };
-        let payload = String::from_utf8_lossy(message.payload().unwrap()).into_owned();
-        all.push((message.identity().0, topic, payload, route.wish(&message)));
+        let payload = String::from_utf8_lossy(it.payload().unwrap()).into_owned();
+        all.push((it.identity().0, topic, payload, it.intent().partition));
         has_message = it.advance_to_next_element(&mut producer.transform_buffers, |_, _| {});
     }
     all
@@ -97,10 +96,7 @@ fn a_field_is_the_partition_key_with_or_without_a_mapping() {
 
 fn selected(selector: &Selector, payload: &[u8], headers: &[u8]) -> Option<String> {
     let parts = MessageParts { payload, headers, may_be_web_form: false };
-    parts
-        .read_selected_value(selector, &mut JsonScanner::default())
-        .ok()?
-        .map(|value| value.to_string())
+    parts.value(selector).ok().filter(|it| it.kind.is_scalar()).map(|it| it.to_string())
 }
 
 #[test]

@@ -15,7 +15,7 @@ impl Rig {
 
     /// Closes the batch, and returns the topic of each message. That of a dead letter is followed
     /// by the topic to which a replay under `replayed_by` would send it.
-    fn written_topics(&mut self, replayed_by: &DeliveryPlan) -> Vec<String> {
+    fn written_topics(&mut self, replayed_by: &Arc<DeliveryPlan>) -> Vec<String> {
         let mut topics = Vec::new();
         for group in self.producer.open_batch.close() {
             let Content::Batch(batch) = &group.content else { continue };
@@ -49,7 +49,6 @@ fn a_key_precedes_the_longest_pattern_and_that_precedes_the_template() {
     ] {
         rig.append(&json!({ "k": value }).to_string());
         assert_eq!(rig.written_topics(&plan), [topic]);
-        assert_eq!(plan.route().unwrap().destination_of(value), Some(TopicName::new("s", topic)));
     }
 }
 

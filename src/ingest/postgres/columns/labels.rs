@@ -17,7 +17,7 @@ use twox_hash::XxHash3_128;
 use crate::config::ColumnRules;
 use crate::fanout::route::Columns;
 use crate::fanout::stamp::MessagePosition;
-use crate::fanout::writer::SourceMessage;
+use crate::fanout::writer::{MessageOrigin, PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::postgres::relation::Relation;
@@ -198,6 +198,14 @@ impl<M: SourceMessage> SourceMessage for MessageWithColumnHeaders<'_, M> {
 
     fn describe_with_key(&self, key: &str) -> String {
         self.message.describe_with_key(key)
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        self.message.origin()
+    }
+
+    fn payload_defect(&self, error: &M::Error) -> Option<PayloadDefect> {
+        self.message.payload_defect(error)
     }
 
     fn mark_held(&mut self) {

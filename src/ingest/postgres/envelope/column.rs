@@ -5,11 +5,16 @@ use serde::de::IgnoredAny;
 
 use super::{Envelope, EnvelopeError, NoPayload, Rendered};
 use crate::config::PayloadFormat;
+use crate::fanout::writer::PayloadDefect;
 use crate::ingest::postgres::relation::RelationColumn;
 use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::value::json_least;
+
+/// What a JSON format expects of a column of text or bytes. It is the only expectation that one row
+/// can miss while others meet it.
+const JSON_DOCUMENT: &str = "a JSON document";
 
 /// How a column's value is treated when `payload_format` is a JSON format.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +43,29 @@ impl JsonColumnTreatment {
 }
 
 impl Envelope {
+    /// What is wrong with this one row, if that is why rendering it gave `declined`. A DELETE that
+    /// does not carry the column is normal, and a column of the wrong type concerns every row.
+    #[cold]
+    pub(crate) fn payload_defect(
+        &self,
+        row: &Row<'_, '_>,
+        declined: &Result<NoPayload, EnvelopeError>,
+    ) -> Option<PayloadDefect> {
+        let name = match declined {
+            Ok(NoPayload::NoRow) => return None,
+            Ok(_) => return Some(PayloadDefect::Missing),
+            Err(EnvelopeError::WrongForm { column, expected: JSON_DOCUMENT, .. }) => column,
+            Err(_) => return None,
+        };
+        let columns = &row.relation.columns;
+        let index = columns.iter().position(|column| column.name == *name)?;
+        let mut value = Vec::new();
+        let type_oid = columns[index].base_oid;
+        write_unconverted_value(&mut value, type_oid, row.column(index)?, PayloadFormat::Raw)
+            .ok()?;
+        Some(if value.is_empty() { PayloadDefect::Missing } else { PayloadDefect::Invalid(value) })
+    }
+
     pub(super) fn write_column_payload(
         &self,
         out: &mut Vec<u8>,
@@ -142,18 +170,17 @@ fn write_json_document(
     type_oid: u32,
     value: Column<'_>,
 ) -> Result<(), &'static str> {
-    const EXPECTED: &str = "a JSON document";
     let start = out.len();
     match value {
         // Decode the value as bytea. No JSON begins with `\x`, and a domain over bytea may have an
         // unknown type.
         Column::Text(text) if !is_text_type(type_oid) && text.starts_with(b"\\x") => {
-            write_decoded_bytea(out, text).map_err(|_| EXPECTED)?;
+            write_decoded_bytea(out, text).map_err(|_| JSON_DOCUMENT)?;
         }
         _ => write_unconverted_value(out, type_oid, value, PayloadFormat::Raw)?,
     }
     let is_json = |text: &str| serde_json::from_str::<IgnoredAny>(text).is_ok();
-    std::str::from_utf8(&out[start..]).is_ok_and(is_json).then_some(()).ok_or(EXPECTED)
+    std::str::from_utf8(&out[start..]).is_ok_and(is_json).then_some(()).ok_or(JSON_DOCUMENT)
 }
 
 /// Appends the value and returns true if it is a JSON object or array. Scalars do not count,

@@ -42,10 +42,15 @@ struct DebeziumSourceFields<'a> {
 
 impl DebeziumEventWriter {
     pub fn new(plan: &CaptureSettings) -> DebeziumEventWriter {
+        DebeziumEventWriter::named((&plan.key, &plan.postgres.database), plan.numeric_as_string)
+    }
+
+    /// A writer for the source and the database with these names.
+    pub fn named((source, database): (&str, &str), numeric_as_string: bool) -> DebeziumEventWriter {
         DebeziumEventWriter {
-            source_name: plan.key.to_string(),
-            database_name: plan.postgres.database.clone(),
-            type_converter: DebeziumTypes::new(plan.numeric_as_string),
+            source_name: source.to_owned(),
+            database_name: database.to_owned(),
+            type_converter: DebeziumTypes::new(numeric_as_string),
             current_change_lsn: Lsn::INVALID,
         }
     }

@@ -2,6 +2,9 @@
 //! can be created or replaced at any time, so the capture does not stop. It routes the rows as if
 //! the column were NULL.
 
+use std::sync::Arc;
+
+use crate::config::rules::RuleSet;
 use crate::config::{CaptureSettings, TableName, TableSelection};
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{BoundRoute, RouteError};
@@ -15,6 +18,7 @@ pub(crate) struct SchemaRoutes {
     columns: Vec<String>,
     fixed: Vec<TableName>,
     key_column: Option<String>,
+    rules: Arc<RuleSet>,
 }
 
 impl SchemaRoutes {
@@ -25,7 +29,12 @@ impl SchemaRoutes {
             columns: routing.stream_column.iter().chain(&routing.topic_column).cloned().collect(),
             fixed: routing.by_table.iter().map(|(table, _)| table.clone()).collect(),
             key_column: routing.partition_key_column.clone(),
+            rules: Arc::default(),
         }
+    }
+
+    pub fn use_rules(&mut self, rules: Arc<RuleSet>) {
+        self.rules = rules;
     }
 
     /// Computes a route that reaches all rows of a table, whose columns are unknown. In the schema
@@ -57,14 +66,14 @@ impl SchemaRoutes {
             return;
         }
         producer.forget_routing_columns(schema);
-        if self.fixed.iter().any(|table| table.is(schema, name)) {
-            return;
-        }
-        for column in self.columns.iter().chain(&self.key_column) {
-            if relation.columns.iter().all(|it| it.name != *column) {
+        let is_fixed = self.fixed.iter().any(|table| table.is(schema, name));
+        let of_keys = self.columns.iter().chain(&self.key_column).filter(|_| !is_fixed);
+        for column in of_keys.map(String::as_str).chain(self.rules.written_columns_of(schema, name))
+        {
+            if relation.columns.iter().all(|it| it.name != column) {
                 producer.tell(format!(
                     "routing_column: {} has no column {column:?}, so its rows are routed as if \
-                     that were NULL; add the column, or an entry in routing.by_table",
+                     that were NULL; add the column, or give the table a destination of its own",
                     relation.table
                 ));
             }

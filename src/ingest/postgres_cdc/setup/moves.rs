@@ -2,9 +2,11 @@
 //! or partition. To send a delete to the row's old destination, the capture needs the old values of
 //! those columns, so they must be part of the replica identity.
 
-use super::SetupSettings;
+use std::sync::Arc;
+
 use super::facts::{ColumnFact, Table};
 use super::validate::{Identities, few};
+use crate::config::rules::RuleSet;
 use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName, Transform};
 use crate::fanout::transform::hides_column;
 use crate::ingest::postgres::finding::{Finding, Level};
@@ -17,7 +19,8 @@ pub(crate) struct RowMoves {
     /// `stream_column` and `topic_column`, which `by_table` overrides.
     name_columns: Vec<String>,
     key_column: Option<String>,
-    /// The columns that the `route` transform reads, as the payload or the headers name them.
+    rules: Arc<RuleSet>,
+    /// The columns that routing reads in the payload or the headers, as those name them.
     route_columns: Vec<String>,
     routes_deletes_by_old_row: bool,
     pub(super) has_row_headers: bool,
@@ -31,11 +34,16 @@ impl RowMoves {
             policy: plan.on_row_moved,
             name_columns: stream_column.iter().chain(topic_column).cloned().collect(),
             key_column: partition_key_column.clone(),
+            rules: plan.rules.clone(),
             route_columns: plan.changes.route_columns.clone(),
             routes_deletes_by_old_row: plan.routes_deletes_by_old_row(),
             has_row_headers: plan.changes.has_row_headers,
             transforms: plan.transforms.clone(),
         }
+    }
+
+    pub fn rules(&self) -> &RuleSet {
+        &self.rules
     }
 
     pub fn deletes_old(&self) -> bool {
@@ -61,7 +69,7 @@ impl RowMoves {
         let table = &columns[0].table;
         let mut unsent = columns.iter().filter(|column| !column.key && !column.full);
         if let Some(ColumnFact { name, .. }) = unsent.clone().find(|it| self.is_read_by_route(it)) {
-            let found = format!("a DELETE of {table} lacks {name:?}, which transforms.route reads");
+            let found = format!("a DELETE of {table} lacks {name:?}, by which its rows are routed");
             let wanted = "a replica identity with that column, so that a DELETE follows its row";
             let fix = catalog.widen(table, std::slice::from_ref(name));
             return Some(Finding::new(Level::Warning, "routing_identity", found, wanted, fix));
@@ -103,12 +111,12 @@ impl RowMoves {
                     && (!column.generated || options.decoder != Decoder::PgOutput)
             };
             let sent = || columns.iter().filter(is_sent);
-            if !sent().any(|column| self.routes_by(column, options)) {
+            if !sent().any(|column| self.routes_by(column, catalog)) {
                 continue;
             }
             movable.push(table.to_string());
             let is_payload = |it: &ColumnFact| options.payload_column.as_ref() == Some(&it.name);
-            let needed = sent().filter(|it| self.routes_by(it, options) || is_payload(it));
+            let needed = sent().filter(|it| self.routes_by(it, catalog) || is_payload(it));
             let lacking = needed.filter(|column| !column.key);
             let lacking: Vec<String> = lacking.map(|column| column.name.clone()).collect();
             if self.deletes_old() && !lacking.is_empty() {
@@ -139,9 +147,11 @@ impl RowMoves {
         findings
     }
 
-    fn routes_by(&self, column: &ColumnFact, options: &SetupSettings) -> bool {
+    fn routes_by(&self, column: &ColumnFact, catalog: Identities<'_>) -> bool {
+        let options = catalog.options;
         self.name_columns.contains(&column.name) && !options.routed.fixed.contains(&column.table)
             || self.key_column.as_ref() == Some(&column.name)
+            || catalog.is_read_by_rule(&column.table, &column.name)
             || self.is_read_by_route(column)
                 && (self.routes_deletes_by_old_row || !self.deletes_old())
             || options.row_keys && column.key

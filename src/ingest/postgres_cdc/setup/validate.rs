@@ -224,7 +224,7 @@ pub fn new_slot(server: &Server, options: &SetupSettings) -> Option<Finding> {
 
 /// Checks the tables and their publication, as far as that needs no columns.
 pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) -> Vec<Finding> {
-    let Identities { published, options, .. } = catalog;
+    let Identities { options, .. } = catalog;
     let mut found = tables(catalog.tables, !catalog.publications.is_empty(), options);
     found.extend(schemas::missing(catalog));
     if catalog.lacks_publication() {
@@ -244,7 +244,7 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
     }
     found.extend(schemas::contents(catalog, server));
     found.extend(schemas::excluded_partitions(catalog));
-    found.extend(narrowed(published, options));
+    found.extend(narrowed(catalog));
     found.extend(children(catalog.tables));
     found.extend(unlogged(catalog.tables));
     found

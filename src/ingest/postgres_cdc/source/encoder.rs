@@ -16,7 +16,7 @@ use crate::config::{
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
-use crate::fanout::writer::{BatchWriter, SourceMessage};
+use crate::fanout::writer::{BatchWriter, MessageOrigin, PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::postgres::columns::labels::{HeaderAndIdColumns, MessageWithColumnHeaders};
 use crate::ingest::postgres::envelope::{
@@ -63,7 +63,7 @@ pub(super) struct RowEncoder {
     /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
     /// the old one (`on_row_moved`).
     pub deletes_moved_rows: bool,
-    /// Whether the `route` transform places a DELETE by the values of the deleted row.
+    /// Whether the rules place a DELETE by the values of the deleted row.
     routes_deletes_by_old_row: bool,
     pub truncates_every_partition: bool,
     /// Whether a route was computed since the routing columns were last copied into the checkpoint.
@@ -167,6 +167,7 @@ impl RowEncoder {
         self.renderer.row_headers = plan.changes.has_row_headers.then(headers);
         self.routes_deletes_by_old_row = plan.routes_deletes_by_old_row();
         self.truncates_every_partition = plan.changes.truncates_every_partition;
+        self.schema_routes.use_rules(plan.rules.clone());
     }
 
     /// Whether a message or its partition depends on which columns are the row's key.
@@ -363,7 +364,7 @@ impl RowEncoder {
         self.sent_rows.push((TableName { schema: schema.into(), name: name.into() }, sent));
     }
 
-    /// The route to the place that the `route` transform chooses for a row with the values of
+    /// The route to the place that the rules choose for a row with the values of
     /// `row`, which for a DELETE are the old ones. It is `None` unless `on_row_moved` asks for it.
     fn route_by_values(
         &mut self,
@@ -739,6 +740,16 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
 
     fn describe_with_key(&self, key: &str) -> String {
         format!("{}, key {key}", describe_row(self.row))
+    }
+
+    #[inline]
+    fn origin(&self) -> MessageOrigin<'_> {
+        let is_queried = self.row.is_from_table_snapshot() && self.row.op != Op::Truncate;
+        MessageOrigin::Change(if is_queried { "SELECT" } else { self.row.op.as_str() })
+    }
+
+    fn payload_defect(&self, error: &Self::Error) -> Option<PayloadDefect> {
+        self.renderer.envelope.payload_defect(self.row, error)
     }
 
     fn mark_held(&mut self) {

@@ -9,7 +9,7 @@ use super::reader::{NonRowEvent, StreamReadError};
 use crate::batch::TopicName;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
-use crate::fanout::writer::{BatchWriter, SourceMessage};
+use crate::fanout::writer::{BatchWriter, MessageOrigin, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::postgres::envelope::HEADER_KIND_UINT64;
@@ -237,6 +237,10 @@ impl SourceMessage for OutgoingLogicalMessage<'_> {
             }
             None => message,
         }
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        MessageOrigin::Change("MESSAGE")
     }
 
     fn mark_held(&mut self) {

@@ -20,7 +20,7 @@ mod primary_keys;
 mod progress;
 mod reader;
 mod replication;
-mod row_headers;
+pub(crate) mod row_headers;
 mod sessions;
 mod slot;
 mod snapshots;

@@ -12,7 +12,7 @@
 use super::encoder::RowMessage;
 use crate::fanout::route::Columns;
 use crate::fanout::stamp::MessagePosition;
-use crate::fanout::writer::SourceMessage;
+use crate::fanout::writer::{MessageOrigin, PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
@@ -69,6 +69,15 @@ impl<'r, 's, 'a> SourceMessage for MarkedRowMessage<'r, 's, 'a> {
             if self.is_moved { "moved " } else { "" },
             self.message.describe_with_key(key)
         )
+    }
+
+    fn origin(&self) -> MessageOrigin<'_> {
+        self.message.origin()
+    }
+
+    /// The old value of a moved row has had its own message, or its own dead letter.
+    fn payload_defect(&self, error: &Self::Error) -> Option<PayloadDefect> {
+        self.message.payload_defect(error).filter(|_| !self.is_moved)
     }
 
     fn mark_held(&mut self) {

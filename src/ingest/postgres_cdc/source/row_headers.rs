@@ -22,7 +22,7 @@ const KEY: &str = "tidegate_key";
 /// The buffer for a key's JSON is shrunk to this size after a longer key.
 const MAX_KEPT_BYTES: usize = 4096;
 
-pub(super) struct RowHeaders {
+pub(crate) struct RowHeaders {
     /// The transforms that keep fields from Iggy.
     hiding_transforms: Vec<Transform>,
     /// The relation version of the current table.

@@ -5,18 +5,20 @@ use std::rc::Rc;
 
 use super::database::{Database, answer};
 use crate::config::RoutedPlan;
+use crate::config::rules::{DestinationTemplate, NameTemplate, TemplatePiece};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::query::quote_literal;
 use crate::shard::driver::pg::link::PgLink;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::PgCommand;
-use crate::status::numeric_names::{DANGER, EXPECTED, NumericParts, prefix_advice};
+use crate::status::numeric_names::{DANGER, EXPECTED, prefix_advice};
 use crate::status::reason::NUMERIC_NAME;
 
 /// Adds to the findings of a database that has answered. A failure is left to the other checks.
 pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: Rc<Resolver>) {
-    let routing = &source.delivery.routing;
-    let columns = Vec::from_iter(routing.stream_column.iter().chain(&routing.topic_column));
+    let destinations = source.delivery.rules.open_destinations();
+    let names = destinations.flat_map(|(_, it)| [&it.stream, &it.topic]);
+    let columns = Vec::from_iter(names.filter_map(only_column));
     let (Some(login), Database::Judged(findings)) = (source.postgres(), database) else { return };
     if columns.is_empty() {
         return;
@@ -29,9 +31,15 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
     }
 }
 
+/// The column that is the whole name, if one is.
+fn only_column(name: &NameTemplate) -> Option<&str> {
+    let TemplatePiece::Value(value) = name.as_single_piece()? else { return None };
+    value.name.column()
+}
+
 /// Lists the schema, table, name and type of each of these columns that has an integer type, or a
 /// domain over one.
-fn integer_columns_sql(columns: &[&String]) -> String {
+fn integer_columns_sql(columns: &[&str]) -> String {
     let names = Vec::from_iter(columns.iter().map(|name| quote_literal(name))).join(", ");
     format!(
         "SELECT n.nspname, c.relname, a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod) \
@@ -54,19 +62,24 @@ fn warning<'r>(
 ) -> Option<Finding> {
     let plan = &source.delivery;
     let tables = source.rows()?.tables;
-    let mut parts = NumericParts::default();
+    let mut numeric = Vec::new();
     let mut first = None;
     for row in rows {
-        let [Some(schema), Some(table), column @ Some(name), Some(kind)] = row.as_slice() else {
+        let [Some(schema), Some(table), Some(name), Some(kind)] = row.as_slice() else {
             continue;
         };
-        if tables.includes(schema, table) && plan.destination_of_table(schema, table).is_none() {
-            parts.stream |= plan.routing.stream_column == *column;
-            parts.topic |= plan.routing.topic_column == *column;
+        let names_it = |it: &DestinationTemplate| {
+            [&it.stream, &it.topic].into_iter().any(|part| only_column(part) == Some(name))
+        };
+        let destinations = plan.rules.destinations_of_table(schema, table);
+        if tables.includes(schema, table) && destinations.iter().any(names_it) {
+            numeric.push(name.as_str());
             first.get_or_insert_with(|| format!("column {name:?} of {schema}.{table} is {kind}"));
         }
     }
     let found = format!("{}, and names destinations: {DANGER}", first?);
-    let fix = prefix_advice(plan, parts);
+    let is_numeric =
+        |name: &NameTemplate| only_column(name).is_some_and(|it| numeric.contains(&it));
+    let fix = prefix_advice(plan, |it| [is_numeric(&it.stream), is_numeric(&it.topic)]);
     Some(Finding::new(Level::Warning, NUMERIC_NAME.code, found, EXPECTED, fix))
 }

@@ -157,15 +157,18 @@ impl<'a> Needs<'a> {
         let admission = &routing.admission;
         let are_all_named = admission.mode == AdmissionMode::Allowlist
             && admission.entries.iter().all(|it| it.literal().is_some());
-        let right = match (&routing.stream_column, &routing.topic_column) {
-            _ if are_all_named || !plan.auto_create => return,
-            (Some(_), _) => Right::CreateStream,
-            (None, Some(_)) => Right::CreateTopic,
-            (None, None) if plan.value_template().is_some() => Right::CreateTopic,
-            (None, None) => return,
+        let open = plan.rules.open_destinations().map(|(_, template)| template);
+        // The right to create a stream includes that to create its topics.
+        let widest = open.min_by_key(|template| template.stream.values().next().is_none());
+        let Some(template) = widest.filter(|_| !are_all_named && plan.auto_create) else { return };
+        let right = match template.stream.values().next() {
+            Some(_) => Right::CreateStream,
+            None => Right::CreateTopic,
         };
-        let any_topic = plan.value_template().map(|template| template.destination("*"));
-        let Some(default) = routing.default.as_ref().or(any_topic.as_ref()) else { return };
+        let any_topic = template.pattern();
+        let in_its_stream =
+            |it: &&TopicName| it.stream == any_topic.stream || right == Right::CreateStream;
+        let default = routing.default.as_ref().filter(in_its_stream).unwrap_or(&any_topic);
         let before = self.findings.len();
         let instead = ", or create every destination by hand and set auto_create = false";
         self.need(to, default, right, "create the destinations that messages name", instead);

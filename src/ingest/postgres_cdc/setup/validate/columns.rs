@@ -106,7 +106,8 @@ fn without_payload(column: &str, place: &str) -> Finding {
 
 /// Reports the data that row filters and column lists exclude. They are deliberate, so this is
 /// informational unless the plan needs an excluded column.
-pub fn narrowed(published: &[Published], options: &SetupSettings) -> Vec<Finding> {
+pub fn narrowed(catalog: Identities<'_>) -> Vec<Finding> {
+    let Identities { published, options, .. } = catalog;
     let mut findings = Vec::new();
     let mut narrowings = Vec::new();
     for Published { table, has_filter, filter, unlisted, .. } in published {
@@ -123,13 +124,12 @@ pub fn narrowed(published: &[Published], options: &SetupSettings) -> Vec<Finding
         let place = || format!("the publication's column list of {table}");
         let payload = options.payload_column.as_ref().filter(|name| unlisted.contains(name));
         findings.extend(payload.map(|name| without_payload(name, &place())));
-        let routing = options.routed.columns.iter().find(|name| unlisted.contains(name));
-        if let Some(name) = routing.filter(|_| !options.routed.fixed.contains(table)) {
+        if let Some(name) = unlisted.iter().find(|name| catalog.routes_by(table, name)) {
             findings.push(Finding::new(
                 Level::Warning,
                 "routing_column",
                 format!("rows are routed by column {name:?}, which is not in {}", place()),
-                "a replicated column: without it every row goes to the default destination",
+                "a replicated column: without it every row is routed as if it were NULL",
                 "in one transaction, remove the table and publish it with that column",
             ));
         }
@@ -154,25 +154,26 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
     let mut findings = super::schemas::routing(catalog);
     // The DELETE of an outbox has no payload, and so no message to route.
     let routes_deletes = options.operations.delete && options.payload_column.is_none();
-    for name in &options.routed.columns {
+    let routing_columns = catalog.routing_columns();
+    for name in &routing_columns {
         let having = columns.iter().filter(|column| column.name == *name);
         if !columns.is_empty() && having.clone().next().is_none() {
             findings.push(Finding::new(
                 Level::Warning,
                 "routing_column",
                 format!("no captured table has column {name:?}, by which rows are routed"),
-                "a table that has it: without it every row goes to the default destination",
+                "a table that has it: without it every row is routed as if it were NULL",
                 "correct the name in the routing; case counts",
             ));
         }
-        let own = having.filter(|column| !options.routed.fixed.contains(&column.table));
+        let own = having.filter(|column| catalog.routes_by(&column.table, name));
         let generated = own.clone().find(|column| column.generated);
         if let Some(column) = generated.filter(|_| options.decoder == Decoder::PgOutput) {
             findings.push(Finding::new(
                 Level::Warning,
                 "routing_column",
                 format!("rows are routed by {}.{name}, which is generated", column.table),
-                "a replicated column: without it every row goes to the default destination",
+                "a replicated column: without it every row is routed as if it were NULL",
                 Fix::from("fill it by a trigger")
                     .or("from Postgres 18 on, publish_generated_columns = stored"),
             ));
@@ -188,7 +189,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 ),
                 "a replica identity with that column: a DELETE carries only the identity columns, \
                  so it is routed as if the column were missing, not to the row's destination",
-                catalog.widen(table, &options.routed.columns).or(Fix::setting(format!(
+                catalog.widen(table, &routing_columns).or(Fix::setting(format!(
                     "{}, which skips every deletion",
                     capture_only(Operations { delete: false, ..options.operations })
                 ))),

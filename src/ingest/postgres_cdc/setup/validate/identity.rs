@@ -9,9 +9,10 @@
 
 use twox_hash::XxHash3_64;
 
-use super::super::SetupSettings;
 use super::super::facts::{ColumnFact, Publication, Published, Table};
+use super::super::{RoutedBy, SetupSettings};
 use super::{few, quoted};
+use crate::config::rules::RuleSet;
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
@@ -29,9 +30,36 @@ pub struct Identities<'a> {
     pub inventory: &'a SchemaInventory,
     pub unwritable: &'a [UnwritableTable],
     pub options: &'a SetupSettings,
+    /// The source's rules, whose columns `options` does not list.
+    pub rules: Option<&'a RuleSet>,
 }
 
 impl Identities<'_> {
+    /// The columns by which the rows of any table are routed, each once.
+    pub fn routing_columns(&self) -> Vec<String> {
+        let mut columns = self.options.routed.columns.clone();
+        let values = self.rules.into_iter().flat_map(RuleSet::written_values);
+        for name in values.filter_map(|value| value.name.column()) {
+            if !columns.iter().any(|column| column == name) {
+                columns.push(name.to_owned());
+            }
+        }
+        columns
+    }
+
+    /// Whether the rows of `table` are routed by this column.
+    pub fn routes_by(&self, table: &TableName, column: &String) -> bool {
+        let RoutedBy { columns, fixed } = &self.options.routed;
+        columns.contains(column) && !fixed.contains(table) || self.is_read_by_rule(table, column)
+    }
+
+    /// Whether a written rule that rows of `table` can reach reads this column.
+    pub fn is_read_by_rule(&self, table: &TableName, column: &str) -> bool {
+        let reads =
+            |it: &RuleSet| it.written_columns_of(&table.schema, &table.name).contains(&column);
+        self.rules.is_some_and(reads)
+    }
+
     /// Whether the capture needs a publication that does not exist.
     pub fn lacks_publication(&self) -> bool {
         self.options.decoder == Decoder::PgOutput && self.publications.is_empty()
@@ -52,7 +80,7 @@ impl Identities<'_> {
             );
             let wanted = "a column list that has the replica identity, and a replica identity \
                           that has the columns of the row filter";
-            let fix = self.widen(table, &self.options.routed.columns);
+            let fix = self.widen(table, &self.routing_columns());
             Some(Finding::new(level, "publication_identity", found, wanted, fix))
         };
         self.published.iter().filter_map(finding).collect()
@@ -151,7 +179,7 @@ impl Identities<'_> {
         let is_narrowed =
             |it: &Published| it.table == table.table && (it.has_list || it.has_filter);
         let is_enough =
-            self.options.routed.columns.is_empty() && !self.published.iter().any(is_narrowed);
+            self.routing_columns().is_empty() && !self.published.iter().any(is_narrowed);
         let fix = match is_enough {
             true => use_unique_index(table).or(wider),
             false => wider.or(use_unique_index(table)),

@@ -148,7 +148,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
         let tables = columns.chunk_by(|one, other| one.table == other.table);
         let lacking = tables.filter(|table| !has(table)).map(|table| &table[0].table);
         let lacking = lacking.filter(|it| {
-            options.tables.by_pattern(&it.schema, &it.name) && !options.routed.fixed.contains(it)
+            options.tables.by_pattern(&it.schema, &it.name) && catalog.routes_by(it, name)
         });
         let lacking: Vec<String> = lacking.map(TableName::to_string).collect();
         (has(columns) && !lacking.is_empty()).then(|| {
@@ -157,11 +157,12 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 "routing_column",
                 format!("rows are routed by column {name:?}, which is not in {}", few(&lacking)),
                 "a column of every table: without it a row is routed as if that were NULL",
-                "add the column, or an entry in [sources.<source>.routing.by_table]",
+                "add the column, or give the table a rule or an entry in \
+                 [sources.<source>.routing.by_table]",
             )
         })
     };
-    options.routed.columns.iter().filter_map(finding).collect()
+    catalog.routing_columns().iter().filter_map(finding).collect()
 }
 
 #[cfg(test)]

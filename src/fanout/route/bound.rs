@@ -1,0 +1,314 @@
+//! Applies the rules of a source to the messages of one table, or to those without a table.
+//!
+//! The rules run at up to two points. The written ones see a message after `split`, or else before
+//! all transforms. Those of the `route` transform run at that transform's place, and those of the
+//! other keys before the transforms. Wherever they run, a written rule takes precedence.
+
+use std::sync::Arc;
+
+use super::key::PartitionKeyRule;
+use super::{AdmissionVerdict, Columns};
+use crate::batch::TopicName;
+use crate::config::DeliveryPlan;
+use crate::config::rules::{Rule, RuleOrigin, TemplatePiece};
+use crate::fanout::dead_letter::KeptValues;
+use crate::fanout::destinations::DestId;
+use crate::fanout::naming::{BoundTable, NameConversion, Stripped};
+use crate::fanout::partition::{self, PartitionRequest};
+use crate::fanout::rules::message::{
+    ColumnReader, FieldBuffers, MessageContext, MessageOrigin, MessageReader,
+};
+use crate::fanout::rules::{FilledNames, RuleList, RuleMatch, RuleMatcher, Undecided, ValueReader};
+use crate::fanout::transform::Transforms;
+
+/// What becomes of a message, as far as that is known before the message is read.
+#[derive(Clone, Debug)]
+pub(in crate::fanout) enum Place {
+    Topic(TopicName, AdmissionVerdict),
+    /// A rule drops it.
+    Dropped,
+    /// It has no destination, so `on_missing_destination` applies.
+    Missing,
+}
+
+/// The rules of a source, with the result of admission for the destinations that they name.
+#[derive(Debug)]
+pub(in crate::fanout) struct SourceRules {
+    pub matcher: RuleMatcher,
+    /// The place of each rule, or `None` if its destination contains a value.
+    pub places: Vec<Option<Place>>,
+    /// The written rules, if they wait for `split`.
+    pub after_split: RuleList,
+    /// The rules of the `route` transform.
+    pub of_transform: RuleList,
+    /// Whether a written rule reads a header.
+    pub reads_headers: bool,
+    pub plan: Arc<DeliveryPlan>,
+}
+
+/// The rule that has matched a message, and the hash of that rule's partition key.
+#[derive(Clone, Debug)]
+pub(crate) struct Choice {
+    pub(in crate::fanout) rule: usize,
+    names: FilledNames,
+    pub(in crate::fanout) key_hash: Option<u32>,
+}
+
+/// The destination of one message, before admission.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Intent<'a> {
+    pub(super) target: Target<'a>,
+    pub(in crate::fanout) partition: PartitionRequest,
+    /// Whether a rule has put a default in place of a name that the message lacks.
+    pub(super) is_default: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Target<'a> {
+    Fixed(&'a Place),
+    /// The stream and topic that the message's values give.
+    Named(&'a [u8], &'a [u8]),
+}
+
+impl Intent<'_> {
+    pub(in crate::fanout) fn is_dropped(&self) -> bool {
+        matches!(self.target, Target::Fixed(Place::Dropped))
+    }
+
+    pub(in crate::fanout) fn lacks_destination(&self) -> bool {
+        matches!(self.target, Target::Fixed(Place::Missing))
+    }
+
+    /// Whether admission may drop the message or make a dead letter of it.
+    pub(in crate::fanout) fn may_be_refused(&self) -> bool {
+        use AdmissionVerdict::Refused;
+        matches!(self.target, Target::Named(..) | Target::Fixed(Place::Topic(_, Refused(..))))
+    }
+}
+
+/// The result of a route's first rule, in a form that needs neither the rules nor a buffer. Most
+/// captures route every row this way.
+#[derive(Clone, Debug)]
+#[repr(u8)] // a plain tag is cheaper to test for each row than one packed into a field
+pub(super) enum Shortcut {
+    None,
+    /// Every row has this destination.
+    Fixed(DestId),
+    /// The columns at these indexes name the stream and the topic, if the row has values in them. A
+    /// name without a column is that of `literal`.
+    Columns {
+        indexes: [Option<usize>; 2],
+        literal: TopicName,
+    },
+}
+
+/// The routing rules as they apply to one version of a table, with column names resolved to column
+/// indexes.
+#[derive(Clone, Debug)]
+pub struct BoundRoute {
+    /// The shortcut for every row.
+    pub(super) shortcut: Shortcut,
+    /// The shortcut for a row that matches no written rule. It is `None` unless those rules may be
+    /// able to decide by the row's columns alone.
+    pub(super) shortcut_after_rules: Option<Shortcut>,
+    pub(super) partition_key_rule: PartitionKeyRule,
+    pub(super) stripped: Stripped,
+    pub(in crate::fanout) rules: Arc<SourceRules>,
+    /// The written rules that can match, unless they wait for `split`.
+    pub(in crate::fanout) written: Arc<RuleList>,
+    /// The rules of `topic_column` and similar keys that can match.
+    pub(in crate::fanout) of_keys: Arc<RuleList>,
+    /// The place of a message that matches none of the rules above.
+    pub(super) otherwise: Place,
+    /// The rule that gives that place to every message, if there is one.
+    pub(super) certain_rule: Option<usize>,
+    pub(in crate::fanout) table: Arc<BoundTable>,
+    pub(in crate::fanout) transforms: Option<Arc<Transforms>>,
+    /// For a pinned route, the values of the row whose place it has.
+    pub(in crate::fanout) pinned_values: Option<KeptValues>,
+}
+
+impl BoundRoute {
+    /// The indexes of the routing columns that `strip` removes from the payload, in ascending
+    /// order. They are removed only if the row has a value in each and goes to the destination that
+    /// they name.
+    #[inline]
+    pub fn stripped(&self) -> &[usize] {
+        self.stripped.as_slice()
+    }
+
+    /// The partition that a row asks for, according to its key.
+    #[inline(always)]
+    pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
+        match self.partition_key_rule {
+            PartitionKeyRule::None => PartitionRequest::Balanced,
+            _ => self.partition_key_rule.partition_request(row),
+        }
+    }
+
+    /// The indexes of the columns that routing reads. Their values must be in text format.
+    pub fn reads(&self) -> impl Iterator<Item = usize> {
+        self.columns_read_by_routing().map(|(index, _)| index)
+    }
+
+    /// The index and name of each column that decides where a row goes.
+    pub(crate) fn columns_read_by_routing(&self) -> impl Iterator<Item = (usize, &str)> {
+        self.table.routing_columns()
+    }
+
+    /// Sets how the text of a column is turned into a name, for column types whose text cannot be
+    /// used as it is.
+    pub(crate) fn with_name_conversions(
+        mut self,
+        conversion_at: impl Fn(usize) -> Option<NameConversion>,
+    ) -> BoundRoute {
+        Arc::make_mut(&mut self.table).set_conversions(&conversion_at);
+        for shortcut in [&mut self.shortcut].into_iter().chain(&mut self.shortcut_after_rules) {
+            if let Shortcut::Columns { indexes, .. } = &shortcut
+                && indexes.iter().flatten().any(|index| conversion_at(*index).is_some())
+            {
+                *shortcut = Shortcut::None;
+            }
+        }
+        self
+    }
+
+    /// Whether the destination and partition were decided in advance, so that no rule applies.
+    pub(in crate::fanout) fn is_pinned(&self) -> bool {
+        self.pinned_values.is_some()
+    }
+
+    /// The destination of a message that matches none of the route's rules, if it has one.
+    pub(in crate::fanout) fn own_destination(&self) -> Option<&TopicName> {
+        let Place::Topic(to, _) = &self.otherwise else { return None };
+        Some(to)
+    }
+
+    /// Whether a written rule can still choose the destination of a message.
+    pub(in crate::fanout) fn has_written_rules(&self) -> bool {
+        !(self.written.is_empty() && self.rules.after_split.is_empty())
+    }
+
+    /// Whether the messages of this route can go to different topics.
+    pub(in crate::fanout) fn depends_on_message(&self) -> bool {
+        self.has_written_rules()
+            || !self.table.destination_columns.is_empty()
+            || self.rules.plan.route().is_some()
+    }
+
+    /// Whether a rule drops a message for which the rules have made this choice.
+    #[inline]
+    pub(in crate::fanout) fn drops(&self, choice: Option<&Choice>) -> bool {
+        match choice {
+            Some(choice) => matches!(self.rules.places[choice.rule], Some(Place::Dropped)),
+            None => matches!(self.otherwise, Place::Dropped),
+        }
+    }
+
+    /// Tries the rules of `list`.
+    #[inline]
+    pub(in crate::fanout) fn choose(
+        &self,
+        list: &RuleList,
+        reader: &mut impl ValueReader,
+    ) -> Result<Option<Choice>, Undecided> {
+        let matcher = &self.rules.matcher;
+        let Some(RuleMatch { rule, names }) = matcher.first_match(list, reader)? else {
+            return Ok(None);
+        };
+        let key_hash = match &matcher.set.all()[rule].partition_key {
+            Some(key) => reader.key(key)?.map(partition::hash),
+            None => None,
+        };
+        Ok(Some(Choice { rule, names, key_hash }))
+    }
+
+    /// Tries the written rules on the columns of a row. The error says that they need more.
+    #[inline(always)]
+    pub(in crate::fanout) fn choose_by_columns(
+        &self,
+        row: &impl Columns,
+    ) -> Result<Option<Choice>, Undecided> {
+        if self.shortcut_after_rules.is_none() {
+            return Err(Undecided::UnknownValue);
+        }
+        self.choose(&self.written, &mut ColumnReader { table: &self.table, row })
+    }
+
+    /// Tries the rules of `topic_column` and similar keys, which read nothing but the row.
+    #[inline]
+    pub(crate) fn choose_by_keys(&self, row: &dyn Columns) -> Option<Choice> {
+        if self.of_keys.is_empty() {
+            return None;
+        }
+        let context = MessageContext { table: &self.table, row, origin: MessageOrigin::Unknown };
+        let buffers = &mut FieldBuffers::default();
+        self.choose(&self.of_keys, &mut MessageReader::new(context, None, &[], buffers)).ok()?
+    }
+
+    /// The index of the rule that places a message for which the rules have made this choice.
+    #[inline]
+    pub(in crate::fanout) fn rule_index(&self, choice: Option<&Choice>) -> Option<usize> {
+        choice.map(|choice| choice.rule).or(self.certain_rule)
+    }
+
+    /// The rule at [`BoundRoute::rule_index`].
+    #[inline]
+    pub(crate) fn rule(&self, choice: Option<&Choice>) -> Option<&Rule> {
+        Some(&self.rules.matcher.set.all()[self.rule_index(choice)?])
+    }
+
+    /// The destination for this choice. `key_hash` is the partition key that the `route` transform
+    /// has read, which gives way to that of a rule, and takes precedence over the source's.
+    #[inline]
+    pub(crate) fn intent<'a>(
+        &'a self,
+        choice: Option<&'a Choice>,
+        key_hash: Option<u32>,
+        row: &impl Columns,
+    ) -> Intent<'a> {
+        let target = match choice.map(|choice| (&self.rules.places[choice.rule], choice)) {
+            None => Target::Fixed(&self.otherwise),
+            Some((Some(place), _)) => Target::Fixed(place),
+            Some((None, choice)) => {
+                let (stream, topic) = choice.names.get();
+                Target::Named(stream, topic)
+            }
+        };
+        let key_hash = choice.and_then(|choice| choice.key_hash).or(key_hash);
+        Intent {
+            target,
+            partition: match key_hash.filter(|_| !self.is_pinned()) {
+                Some(hash) => PartitionRequest::Hash(hash),
+                None => self.wish(row),
+            },
+            is_default: self.rule(choice).is_some_and(|rule| rule.is_default),
+        }
+    }
+
+    /// The columns that `strip` removes from a row with this choice, which are those whose values
+    /// are in the names of its destination.
+    #[inline]
+    pub(in crate::fanout) fn stripped_columns(&self, choice: Option<&Choice>) -> Stripped {
+        match self.rule(choice).filter(|_| self.rules.plan.routing.strip) {
+            Some(rule) if rule.origin == RuleOrigin::Columns => self.table.columns_in_names(rule),
+            _ => Stripped::default(),
+        }
+    }
+
+    /// The stream and topic that a rule of `topic_column` or `stream_column` takes from a row.
+    pub(crate) fn names_in_row<'r>(
+        &'r self,
+        rule: &'r Rule,
+        row: &'r impl Columns,
+    ) -> Option<(&'r [u8], &'r [u8])> {
+        let destination = rule.destination.as_ref()?;
+        let [stream, topic] = [&destination.stream, &destination.topic].map(|template| {
+            match template.as_single_piece()? {
+                TemplatePiece::Text(text) => Some(text.as_bytes()),
+                TemplatePiece::Value(value) => row.text(self.table.column(value)?.index),
+            }
+        });
+        stream.zip(topic)
+    }
+}

@@ -1,0 +1,301 @@
+//! Tests of what the rules do with a message. `route::released_results` covers the other keys.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use super::long_values::LongValueMatcher;
+use crate::config::rules::ValueTest;
+use crate::config::rules::tests::{CAPTURE, FILE, file_source, source};
+use crate::config::{DeliveryPlan, RoutedPlan, Sample, TableName};
+use crate::fanout::admission::Disposition;
+use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer};
+use crate::fanout::explain::Explained;
+use crate::fanout::group::Content;
+use crate::fanout::partition;
+use crate::fanout::producer::Producer;
+use crate::fanout::route::Columns;
+use crate::fanout::transform::TransformedMessage;
+use crate::fanout::writer::{BatchWriter, SourceMessage};
+use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::sample::explain;
+
+const OUTBOX_RULES: &str = "
+    [[rules]]
+    when = { 'column.kind' = 'debug.*' }
+    drop = true
+    [[rules]]
+    when = { 'column.kind' = ['order.*', 'refund.*'], 'field.total' = { greater_than = 1000 } }
+    topic = 'large'
+    [[rules]]
+    stream = 'tenant-{column.tenant}'
+    topic = 'events.{column.kind}'
+    partition_key = 'column.user'
+    [sources.x.routing.topic_defaults]
+    partitions_count = 1000";
+const DEAD_LETTERS: &str = "
+    [sources.x.routing.admission]
+    mode = 'denylist'
+    denylist = [{ stream = 's', topic = 'no.*' }]
+    on_admission_failure = 'dead_letter'
+    dead_letter = { stream = 's', topic = 'dead' }";
+
+fn outbox() -> String {
+    format!("{CAPTURE}\npayload_column = 'body'\npayload_format = 'jsonb'")
+}
+
+/// Each message as its rule's number and its destination, or else its verdict.
+fn shown(messages: &[Explained]) -> String {
+    let show = |it: &Explained| {
+        let to = it.explanation.destination.as_ref().filter(|_| it.explanation.verdict == "send");
+        let to = to.map_or(it.explanation.verdict.to_owned(), ToString::to_string);
+        format!("{} {to}", it.rule.unwrap_or(0))
+    };
+    Vec::from_iter(messages.iter().map(show)).join(", ")
+}
+
+fn of_row(plan: &RoutedPlan, table: &str, operation: &'static str, row: &str) -> Vec<Explained> {
+    let (table, row) = (TableName::parse(table).ok(), Some(row.to_owned()));
+    explain(plan, &Sample { table, row, operation: Some(operation), ..Sample::default() }).unwrap()
+}
+
+fn of_payload(plan: &RoutedPlan, payload: &str) -> String {
+    let headers = vec![("X-Kind".to_owned(), "7".to_owned())];
+    let (payload, from) = (Some(payload.to_owned()), Some("/l".to_owned()));
+    shown(&explain(plan, &Sample { payload, headers, from, ..Sample::default() }).unwrap())
+}
+
+#[test]
+fn the_first_rule_that_matches_decides() {
+    let plan = source(&outbox(), OUTBOX_RULES);
+    let event = |kind: &str, tenant: &str, total: &str| {
+        let row = format!(r#""kind": {kind}, "tenant": {tenant}, "body": {{"total": {total}}}"#);
+        of_row(&plan, "events", "INSERT", &format!(r#"{{{row}, "user": "u7"}}"#))
+    };
+    for (kind, tenant, total, expected) in [
+        (r#""debug.order""#, "7", "5000", "1 drop"),
+        (r#""refund.made""#, "7", "1000.5", "2 s/large"),
+        (r#""order.paid""#, "7", "1000", "3 tenant-7/events.order.paid"),
+        (r#""order.paid""#, "true", r#""5000""#, "3 tenant-true/events.order.paid"),
+        (r#""login""#, "null", "5000", "0 s/other"),
+        (r#"" ""#, "7", "5000", "0 s/other"),
+    ] {
+        assert_eq!(shown(&event(kind, tenant, total)), expected, "{kind} {tenant} {total}");
+    }
+    let partition = event(r#""login""#, "7", "1")[0].explanation.partition;
+    assert_eq!(partition, Some(partition::hash(b"u7") % 1000));
+}
+
+#[test]
+fn a_row_that_matches_no_rule_follows_the_other_keys() {
+    let plan = source(
+        CAPTURE,
+        "topic_column = 'kind'\n[[rules]]\nwhen = { table = 'orders', op = ['d', 'Update'] }\n\
+         topic = '{schema}.{table}.{op}'",
+    );
+    for (table, operation, expected) in [
+        ("orders", "DELETE", "1 s/public.orders.DELETE"),
+        ("orders", "UPDATE", "1 s/public.orders.UPDATE"),
+        ("orders", "INSERT", "0 s/login"),
+        ("events", "UPDATE", "0 s/login"),
+    ] {
+        assert_eq!(shown(&of_row(&plan, table, operation, r#"{"kind": "login"}"#)), expected);
+    }
+}
+
+#[test]
+fn each_form_of_a_condition_is_tried_on_each_kind_of_value() {
+    let payloads = [r#"{"a":7}"#, r#"{"a":"\u0037"}"#, r#"{"a":[7]}"#, r#"{"a":null}"#, "{}", "7x"];
+    for (when, expected) in [
+        ("'field.a' = 7", "yy...."),
+        ("'field.a' = '*'", "yy...."),
+        ("'field.a' = { equals = 7 }", "y....."),
+        ("'field.a' = { between = [7, 8] }", "y....."),
+        ("'field.a' = { regex = '^7$' }", ".y...."),
+        ("'field.a' = ['is_array', 'is_null']", "..yyy."),
+        ("'field.a' = 'is_not_null'", "yyy..."),
+        ("'header.x-kind' = { greater_than = 6 }, path = '/*'", "yyyyyy"),
+        ("'header.absent' = '*'", "......"),
+    ] {
+        let plan = source(FILE, &format!("[[rules]]\nwhen = {{ {when} }}\ndrop = true"));
+        let mark = |payload| if of_payload(&plan, payload) == "1 drop" { 'y' } else { '.' };
+        assert_eq!(String::from_iter(payloads.map(mark)), expected, "{when}");
+    }
+}
+
+#[test]
+fn rules_see_each_element_of_a_split_before_the_other_transforms() {
+    let plan = source(
+        FILE,
+        "[[rules]]\nwhen = { 'field.kind' = 'debug' }\ndrop = true\n\
+         [[rules]]\ntopic = '{field.kind}'\n\
+         [sources.x.transforms.split]\n[sources.x.transforms.delete_fields]\nfields = ['kind']",
+    );
+    let payload = r#"[{"kind":"a"}, {"kind":"debug"}, {}, {"kind":"b"}]"#;
+    assert_eq!(of_payload(&plan, payload), "2 s/a, 1 drop, 0 s/other, 2 s/b");
+}
+
+#[test]
+fn one_pass_over_a_long_value_gives_the_result_of_each_pattern() {
+    for seed in 0..300 {
+        let rng = &mut fastrand::Rng::with_seed(seed);
+        let mut text_of = |letters: &[u8], most: usize| {
+            String::from_iter((0..rng.usize(..most)).map(|_| *rng.choice(letters).unwrap() as char))
+        };
+        let patterns = Vec::from_iter((0..8).map(|_| text_of(b"aab**", 9)));
+        let plan = file_source(&format!("[[rules]]\nwhen.path = {patterns:?}\ndrop = true"));
+        let matcher = LongValueMatcher::new(&plan.rules);
+        for text in [(); 20].map(|()| text_of(b"ab", 14)) {
+            let matches = matcher.matches(text.as_bytes());
+            for test in &plan.rules.written()[0].conditions[0].tests {
+                let ValueTest::Pattern(pattern) = test else { panic!("{test:?}") };
+                if !pattern.inner_parts().is_empty() {
+                    let expected = pattern.matches(text.as_bytes());
+                    assert_eq!(
+                        matcher.has_matched(&matches, pattern),
+                        expected,
+                        "{pattern} {text}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_message_that_would_be_searched_too_often_is_refused() {
+    let rule = |n| format!("[[rules]]\nwhen.'field.a' = {{ contains = 'x{n}' }}\ndrop = true\n");
+    let plan = source(FILE, &String::from_iter((0..64).map(rule)));
+    let of_size = |size| of_payload(&plan, &format!(r#"{{"a":"{}"}}"#, "a".repeat(size)));
+    assert_eq!([of_size(1 << 20), of_size((1 << 20) + 1)], ["0 s/other", "0 hold"]);
+}
+
+/// A row with the columns `kind` and `user`, whose payload has neither.
+struct OutboxRow([&'static str; 2]);
+
+impl Columns for OutboxRow {
+    fn text(&self, index: usize) -> Option<&[u8]> {
+        self.0.get(index).map(|text| text.as_bytes())
+    }
+}
+
+impl SourceMessage for OutboxRow {
+    type Error = Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (1, 0)
+    }
+
+    fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
+        out.extend_from_slice(br#"{"total":7}"#);
+        Ok(())
+    }
+
+    fn describe(&self) -> String {
+        "a row".to_owned()
+    }
+}
+
+fn with_dead_letters(rules: &str) -> Arc<DeliveryPlan> {
+    source(&outbox(), &format!("{rules}{DEAD_LETTERS}")).delivery
+}
+
+#[test]
+fn a_dead_letter_has_the_values_that_a_replay_needs() {
+    const GOLDEN: &str = include_str!("../../../tests/golden/rule_letter_headers.txt");
+    let plan = with_dead_letters(
+        "[[rules]]\nwhen = { 'column.kind' = 'debug' }\ndrop = true\n\
+         [[rules]]\ntopic = 'no.{column.kind}'\npartition_key = 'column.user'",
+    );
+    let mut producer = Producer::with_plan(plan);
+    let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
+    let route = writer.bind_table_route("public", "events", &[("kind", false), ("user", true)]);
+    let route = route.unwrap();
+    for kind in ["debug", "paid", "debug"] {
+        let Ok(()) = writer.append(&route, OutboxRow([kind, "u7"]));
+    }
+    assert_eq!([0, 1].map(|rule| producer.outcomes.of_rule(rule)), [2, 1]);
+    assert_eq!(producer.outcomes.entries().len(), 1, "a dropped message has no outcome");
+    let groups = Vec::from_iter(producer.open_batch.close_batch());
+    let [group] = &groups[..] else { panic!("one letter") };
+    let Content::Batch(record) = &group.content else { panic!("a record") };
+    let message = record.messages().next().unwrap();
+    let headers = crate::iggy_wire::build::user_headers(message.user_headers());
+    let headers =
+        headers.map(|it| format!("{}: {}\n", it.key.escape_ascii(), it.value.escape_ascii()));
+    assert_eq!(String::from_iter(headers), GOLDEN);
+
+    let letter = DeadLetterMessage::parse(message.payload(), message.user_headers());
+    for (rule, expected) in [
+        ("topic = 'yes.{column.kind}'", Ok(vec!["s/yes.paid"])),
+        ("topic = '{table}.{field.total}'", Ok(vec!["s/events.7"])),
+        ("when = { 'column.user' = 'u*' }\ndrop = true", Err("dropped_by_rule")),
+        ("when = { 'column.kind' = 'x' }\ntopic = 'x'", Ok(vec!["s/other"])),
+        ("topic = 'no.{column.user}'", Err("denylist")),
+        ("topic = '{column.tenant}'", Err("value_not_recorded")),
+        // The payload's field of that name is not the column.
+        ("topic = '{column.total}'", Err("value_not_recorded")),
+    ] {
+        let mut restorer = LetterRestorer::new(&with_dead_letters(&format!("[[rules]]\n{rule}")));
+        let restored = restorer.restore(&letter, 1, 0);
+        let topics = restored.map(|all| Vec::from_iter(all.iter().map(|it| it.to.to_string())));
+        assert_eq!(format!("{topics:?}"), format!("{expected:?}"), "{rule}");
+    }
+}
+
+#[test]
+fn the_quick_path_for_columns_agrees_with_the_general_one() {
+    let plan = source(
+        CAPTURE,
+        "topic_column = 'kind'\n\
+         [[rules]]\nwhen = { 'column.kind' = 'debug*' }\ndrop = true\n\
+         [[rules]]\nwhen = { 'column.kind' = 'paid', 'field.total' = 7 }\ntopic = 'seven'\n\
+         [[rules]]\nwhen = { 'column.user' = 'u*' }\ntopic = 'e.{column.kind}'\n\
+         partition_key = 'column.user'",
+    );
+    let mut producer = Producer::with_plan(plan.delivery);
+    let route = producer.bind("public", "events", &[("kind", false), ("user", true)]).unwrap();
+    let mut decided = 0;
+    for kind in ["debug.x", "paid", "login", " "] {
+        for user in ["u7", "robot", ""] {
+            let buffers = &mut producer.transform_buffers;
+            let row = OutboxRow([kind, user]);
+            let quick = route.choose_by_columns(&row);
+            let Ok(general) = TransformedMessage::new(&route, row, buffers, |_, _| {});
+            let Ok(quick) = quick else { continue };
+            let expected = general.written_rule_index().and(general.decisions.choice.as_ref());
+            assert_eq!(format!("{quick:?}"), format!("{expected:?}"), "{kind} {user}");
+            decided += 1;
+        }
+    }
+    assert_eq!(decided, 9, "only the rows of the second rule need their payload");
+}
+
+#[test]
+fn a_truncate_that_a_rule_drops_reaches_the_topics_of_its_table_transformed() {
+    let plan = source(
+        CAPTURE,
+        "[[rules]]\nwhen = { 'column.kind' = 'order' }\ntopic = 'orders'\n[[rules]]\ndrop = true\n\
+         [sources.x.transforms.add_fields]\nfields = [{ key = 'n', value.static = 1 }]",
+    );
+    let mut producer = Producer::with_plan(plan.delivery);
+    let route = producer.bind("public", "events", &[("kind", false)]).unwrap();
+    let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
+    let Ok(()) = writer.append_to_every_partition(&route, OutboxRow(["", ""]));
+    let groups = Vec::from_iter(producer.open_batch.close_batch());
+    let [group] = &groups[..] else { panic!("one topic") };
+    let Content::Batch(record) = &group.content else { panic!("a record") };
+    assert_eq!(producer.destinations.at(group.dest).topic.to_string(), "s/orders");
+    assert_eq!(record.messages().next().unwrap().payload(), br#"{"total":7,"n":1}"#);
+}
+
+#[test]
+fn a_message_that_is_too_large_to_read_is_dropped_if_its_payload_does_not_matter() {
+    for (when, expected) in [("path", Disposition::Drop), ("'field.a'", Disposition::Keep)] {
+        let plan = file_source(&format!("[[rules]]\nwhen.{when} = 'is_null'\ndrop = true"));
+        let mut producer = Producer::with_plan(plan);
+        let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
+        let route = writer.bind_tableless_route();
+        let fate = writer.refuse_oversized_unrouted(&route, OutboxRow(["", ""]), 1 << 30);
+        assert_eq!(fate, expected, "{when}");
+    }
+}

@@ -1,0 +1,126 @@
+//! Routing rules on real rows: snapshots, moves, TRUNCATEs, restarts and dead letters.
+
+use serde_json::{Value, json};
+
+use crate::support::stage::{Stage, limit};
+use crate::support::{Daemon, eventually, when};
+
+const EVENTS: &str = "create table t (id int primary key, kind text, total int, body text)";
+const RULES: &str = r#"
+[[sources.shop.routing.rules]]
+when = { "column.kind" = "debug.*" }
+drop = true
+[[sources.shop.routing.rules]]
+when = { "column.kind" = "order.*", "column.total" = { greater_than = 1000 } }
+topic = "large"
+[[sources.shop.routing.rules]]
+topic = "e.{column.kind}"
+"#;
+
+/// A capture of `t` with these keys in the source and in its routing, followed by [`RULES`].
+fn stage(sql: &str, keys: &str, routing: &str) -> Stage {
+    let source = format!(
+        "tables = ['t']\n{keys}\n[sources.shop.routing]\ndefault_stream = '$stream'\n\
+         default_topic = 'other'\n{routing}\n{RULES}"
+    );
+    Stage::new(&format!("{EVENTS}; {sql}"), &source)
+}
+
+/// The operations in a topic once it has `count`, with `d` for the DELETE of a moved row.
+#[track_caller]
+fn operations(stage: &Stage, daemon: &mut Daemon, topic: &str, count: usize) -> String {
+    let got = stage.wait_for(daemon, topic, count).into_iter();
+    got.map(|it| {
+        if it.headers.contains_key("tidegate_moved") {
+            "d".into()
+        } else {
+            it.text("op").to_owned()
+        }
+    })
+    .collect()
+}
+
+fn command(stage: &Stage, arguments: &[&str]) -> (i32, String) {
+    std::fs::write(stage.home.config_file(), stage.config()).expect("a configuration file");
+    let file = stage.home.config_file().display().to_string();
+    let (code, out, err) = stage.home.run(&[arguments, &["--config", &file]].concat());
+    (code, out + &err)
+}
+
+#[test]
+fn a_row_follows_the_rules_from_its_snapshot_to_its_truncate() {
+    let stage = stage(
+        "alter table t replica identity full; \
+         insert into t values (1, 'order.paid', 5), (2, 'debug.x', 5), (3, null, 5)",
+        "snapshot = 'initial'\nexactly_once = true",
+        "on_row_moved = 'delete_old'\non_truncate = 'every_partition'",
+    );
+    let mut daemon = stage.streaming();
+    assert_eq!(operations(&stage, &mut daemon, "other", 1), "S");
+    stage.pg.sql(
+        "update t set total = 5000 where id = 1; update t set kind = 'debug.y' where id = 1; \
+         update t set kind = 'login' where id = 2; delete from t where id = 2",
+    );
+    assert_eq!(operations(&stage, &mut daemon, "e.login", 2), "UD");
+    // After a restart, only the saved state knows the topics that the template has named.
+    stage.wait_confirmed(&mut daemon);
+    daemon.stop();
+    stage.pg.sql("truncate t");
+    let mut daemon = stage.streaming();
+    for (topic, expected) in
+        [("e.order.paid", "SdT"), ("large", "UdT"), ("e.login", "UDT"), ("other", "ST")]
+    {
+        assert_eq!(operations(&stage, &mut daemon, topic, expected.len()), expected, "{topic}");
+    }
+    assert!(stage.got("e.debug.x").is_empty() && stage.got("e.debug.y").is_empty());
+    daemon.stop();
+}
+
+#[test]
+fn check_asks_for_the_columns_of_the_rules_in_the_replica_identity() {
+    let (code, said) = command(&stage("", "", ""), &["check"]);
+    assert!(
+        code == 0 && said.contains("\"total\", which is not in the replica identity"),
+        "{said}"
+    );
+    let (code, said) = command(&stage("", "", "on_row_moved = 'delete_old'"), &["check"]);
+    assert!(code != 0 && said.contains("needs the old value of \"kind\", \"total\""), "{said}");
+}
+
+#[test]
+fn status_counts_each_rule_and_a_bad_row_stops_nothing() {
+    let mut stage = stage(
+        "",
+        "capture_operations = ['INSERT']\npayload_column = 'body'\npayload_format = 'jsonb'",
+        "admission = { on_admission_failure = 'dead_letter', mode = 'denylist', \
+         denylist = [{ stream = '*', topic = 'e.new' }], \
+         dead_letter = { stream = '$stream', topic = 'dead' } }",
+    );
+    let mut daemon = stage.streaming();
+    stage.pg.sql(
+        "insert into t values (1, 'debug.a', 0, 'no JSON'), (2, 'login', 0, '{oops'), \
+         (3, 'new', 0, '3'), (4, 'login', 0, ''), (5, 'login', 0, '5')",
+    );
+    assert_eq!(stage.wait_for(&mut daemon, "e.login", 1)[0].raw, b"5");
+    let letters = stage.wait_for(&mut daemon, "dead", 3);
+    let letters = letters.iter().map(|it| (it.text("tidegate_reason"), &it.raw[..]));
+    let expected: [(_, &[u8]); 3] =
+        [("invalid_payload", b"{oops"), ("denylist", b"3"), ("without_payload", br#"{"id":4}"#)];
+    assert_eq!(Vec::from_iter(letters), expected);
+    eventually(limit(), "the counts", || {
+        let source = stage.source(&daemon)?;
+        let rules = source["capture"]["routing"]["rules"].as_array()?.iter();
+        when(Value::from_iter(rules.map(|it| it["messages"].clone())) == json!([1, 0, 4]))
+    });
+
+    // The payload lacks the column, so the replay finds it in the letter's headers.
+    stage.source = stage.source.replace("e.{column.kind}", "f.{column.kind}");
+    let (code, said) = command(&stage, &["dead-letters", "replay"]);
+    assert!(code == 1 && said.contains("1 dead letters were replayed, and 2 stay"), "{said}");
+    assert_eq!(stage.got("f.new")[0].raw, b"3");
+    let to = format!("{}/repair", stage.stream);
+    let arguments = ["dead-letters", "replay", "--reason", "invalid_payload", "--to", &to];
+    let (code, said) = command(&stage, &arguments);
+    assert_eq!((code, &stage.got("repair")[0].raw[..]), (0, &b"{oops"[..]), "{said}");
+    daemon.stop();
+}
