@@ -327,7 +327,7 @@ reasons! {
         "to merge several topics in one, use routed mirrors, because only they can share a \
          topic",
         "leave it without a copy: add it to exclude in [sources.<source>], and <reload>";
-    /// A discovered topic was [deleted upstream](mirrors.md#deleted-topics). The status is
+    /// A discovered topic was [deleted upstream](upstream-changes.md#deleted-topics). The status is
     /// `Degraded` until its uncopied messages are recorded as a gap.
     UPSTREAM_DELETED = Running "upstream_deleted",
         "<topic> was deleted on <from>, and <to> keeps what was copied" =>
@@ -387,7 +387,7 @@ reasons! {
         "correct the address that the cluster's nodes advertise, or name every node in \
          addresses; meanwhile the configured addresses are used";
     /// The last round of `sync_consumer_offsets` could not [sync a consumer
-    /// group](cutover.md#problems).
+    /// group](consumer-offsets.md#problems).
     OFFSETS_NOT_SYNCED = Running "offsets_not_synced",
         "consumer offsets are not copied from <from> to <to>, so consumers would read more \
          messages twice after a failover" =>
