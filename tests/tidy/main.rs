@@ -379,6 +379,27 @@ fn links_between_documents_lead_somewhere() {
     assert_none(&wrong);
 }
 
+/// The package leaves out `docs/internals`, so only text for contributors may link there.
+#[test]
+fn no_page_for_users_links_into_the_internals() {
+    let mut pages = files(&["docs", "README.md", "CHANGELOG.md", "SECURITY.md", "tuning.md"]);
+    pages.retain(|path| path.extension().is_some_and(|ext| ext == "md"));
+    pages.retain(|path| !path.starts_with("docs/internals"));
+    assert!(pages.len() > 40, "only {} pages found: the scan is broken", pages.len());
+    let mut wrong = Vec::new();
+    for path in pages {
+        let text = read(&path);
+        let for_users = text.lines().take_while(|line| *line != "## For contributors");
+        for (index, line) in for_users.enumerate() {
+            let links = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+            for link in links.filter(|link| link.contains("internals/") && !link.contains("://")) {
+                wrong.push(format!("{}:{}: the package lacks {link}", path.display(), index + 1));
+            }
+        }
+    }
+    assert_none(&wrong);
+}
+
 #[test]
 fn the_scanner_sees_code_and_nothing_else() {
     let source = Source::new(
