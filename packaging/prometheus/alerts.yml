@@ -205,6 +205,33 @@ groups:
             The copy is behind, paused or stopped, or upstream has not been seen for that long.
             `tidegate status {{ $labels.source }}` shows the cause.
 
+      # Raise the limit if consumer_offsets_interval is above a few minutes.
+      - alert: TidegateOffsetSyncStalled
+        expr: |
+          time() - tidegate_mirror_consumer_offsets_round_timestamp_seconds > 600
+          unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The consumer offsets of source {{ $labels.source }} have not synced for 15 minutes
+          description: >-
+            After a failover, consumers would repeat all that they have read since.
+            `tidegate status {{ $labels.source }}` shows the cause.
+
+      - alert: TidegateCutoverObstacle
+        expr: |
+          tidegate_mirror_cutover_obstacles > 0
+          unless ignoring (reason) tidegate_conditions{reason="cut_over"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A cutover of source {{ $labels.source }} would be refused
+          description: >-
+            Clients would lose messages, or see the wrong ones. `tidegate status {{ $labels.source }}`
+            lists each obstacle. Remove it now, because that may need upstream.
+
       # Retention does not wait for a paused source. With a short expiry the headroom is always
       # small, so the backlog must also have used up half of its time.
       - alert: TidegateRetentionNear

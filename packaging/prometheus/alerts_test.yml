@@ -397,6 +397,36 @@ tests:
         exp_samples:
           - { labels: '{source="suspected"}', value: 1 }
 
+  - name: offsets stop syncing and an obstacle stays, in a standby but not after a cutover
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_consumer_offsets_round_timestamp_seconds{job="tidegate", instance="a", source="well"}'
+        values: 0+60x30
+      - series: 'tidegate_mirror_consumer_offsets_round_timestamp_seconds{job="tidegate", instance="a", source="stuck"}'
+        values: 0x30
+      - series: 'tidegate_mirror_consumer_offsets_round_timestamp_seconds{job="tidegate", instance="a", source="moved"}'
+        values: 0x30
+      - series: 'tidegate_mirror_cutover_obstacles{job="tidegate", instance="a", source="well"}'
+        values: 1x5 0x25
+      - series: 'tidegate_mirror_cutover_obstacles{job="tidegate", instance="a", source="stuck"}'
+        values: 1x30
+      - series: 'tidegate_mirror_cutover_obstacles{job="tidegate", instance="a", source="moved"}'
+        values: 1x30
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="moved", reason="cut_over"}'
+        values: 1x30
+    alert_rule_test:
+      - { eval_time: 14m, alertname: TidegateOffsetSyncStalled, exp_alerts: [] }
+      - { eval_time: 14m, alertname: TidegateCutoverObstacle, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateOffsetSyncStalled", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{source="stuck"}', value: 1 }
+      - expr: sum by (source) (ALERTS{alertname="TidegateCutoverObstacle", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{source="stuck"}', value: 1 }
+
   - name: dead letters wait, and are replayed three hours later
     interval: 4m
     input_series:

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ pub use crate::compat::paths::cli_run::*;
 use crate::config::{Config, Listen};
 use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
-use crate::control::{self, ControlOptions, Ended};
+use crate::control::{self, ControlOptions, Ended, StartError};
 use crate::daemon::observer::Observer;
 use crate::ops::route_mapping;
 use crate::ops::statedir::{self, StateDir, StateDirError};
@@ -99,19 +100,21 @@ fn perform(
     let plan = &plan;
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
-    let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
-    let panicked = panics::supervise_daemon(plan.daemon.drain_timeout).map_err(usage)?;
-    let (reloads, reload_signal) = reloads().map_err(|error| usage(format!("signals: {error}")))?;
+    let stop = signals::stop_signals().map_err(|error| shortage(format!("signals: {error}")))?;
+    let panicked = panics::supervise_daemon(plan.daemon.drain_timeout).map_err(shortage)?;
+    let (reloads, reload_signal) =
+        reloads().map_err(|error| shortage(format!("signals: {error}")))?;
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
     limit_memory(&sizing);
     let info = DaemonFacts { reloads, ..DaemonFacts::new(plan, sizing.shards()) };
     let pinned_cpus = if sizing.is_pinned { &sizing.cpus[..] } else { &[] };
     let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
-    let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
+    let unbound = workers.listen(plan);
+    let failed = failed_sources(plan, unmapped, unbound, workers.listen_errors())?;
     let cache = StatusCache::of(info, Some(Clock::shared().instant(Millis(0))));
     let (orders, commands) = command_channel()?;
     let (requester, requested) = command_channel()?;
-    let admin = admin_of(plan, &cache, orders, requester).map_err(usage)?;
+    let admin = admin_of(plan, &cache, orders, requester)?;
     log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
@@ -145,7 +148,10 @@ fn perform(
     observer.borrow_mut().recorder.finish();
     drop(admin);
     drop(state_dir);
-    let (outcome, _) = outcome.map_err(usage)?;
+    let (outcome, _) = outcome.map_err(|error| match error {
+        StartError::Io(_) => shortage(error),
+        StartError::Pin(_) | StartError::Buffers(_) => usage(error),
+    })?;
     null_sink.map_or(Ok(()), |sink| sink.finish()).map_err(|why| (Exit::Findings, why))?;
     Ok(outcome)
 }
@@ -158,6 +164,7 @@ fn failed_sources(
     plan: &Config,
     unmapped: StartFailures,
     unbound: StartFailures,
+    listen_errors: &[ErrorKind],
 ) -> Result<StartFailures, (Exit, String)> {
     let mut failed = unbound;
     failed.extend(unmapped.clone().into_iter().map(mapping::explain));
@@ -166,7 +173,10 @@ fn failed_sources(
         return Ok(failed);
     };
     if unmapped.is_empty() {
-        return Err(usage(format!("cannot start: sources.{source}: {why}")));
+        return Err((
+            exit_of_listeners(listen_errors),
+            format!("cannot start: sources.{source}: {why}"),
+        ));
     }
     let texts = unmapped.into_iter().map(|(it, cause)| route_mapping::finding(&it, cause).text());
     Err((Exit::Peer, texts.collect::<Vec<_>>().join("\n")))
@@ -224,6 +234,21 @@ fn usage(why: impl ToString) -> (Exit, String) {
     (Exit::Usage, why.to_string())
 }
 
+/// The machine lacks threads, memory or sockets. That may pass, so the exit code is one after which
+/// a service manager starts the daemon again.
+fn shortage(why: impl ToString) -> (Exit, String) {
+    (Exit::Findings, why.to_string())
+}
+
+/// The exit code for listeners that cannot start. Only the faults that an operator must correct
+/// give [`Exit::Usage`]. An address, for example, may be assigned a little later at a boot.
+fn exit_of_listeners(errors: &[ErrorKind]) -> Exit {
+    use ErrorKind::{AddrInUse, AlreadyExists, InvalidInput, NotFound, Other, PermissionDenied};
+    // `Other` is the kind of an unusable certificate.
+    let lasting = [AddrInUse, AlreadyExists, InvalidInput, NotFound, PermissionDenied, Other];
+    if errors.iter().all(|kind| lasting.contains(kind)) { Exit::Usage } else { Exit::Findings }
+}
+
 /// The record of reloads, and the socket on which it and SIGHUP request one.
 fn reloads() -> std::io::Result<(Arc<Reloads>, UnixStream)> {
     let (writer, reader) = signals::reload_signal()?;
@@ -235,7 +260,7 @@ type Receiver<T> = (Inbox<T>, UnixStream);
 
 fn command_channel<T>() -> Result<(ChannelSender<T>, Receiver<T>), (Exit, String)> {
     let waiting = mailbox(MAX_PENDING_COMMANDS);
-    let (sender, inbox, signal) = waiting.map_err(|error| usage(format!("sockets: {error}")))?;
+    let (sender, inbox, signal) = waiting.map_err(|error| shortage(format!("sockets: {error}")))?;
     Ok((sender, (inbox, signal)))
 }
 
@@ -244,11 +269,11 @@ fn admin_of(
     cache: &StatusCache,
     orders: ChannelSender<AdminRequest>,
     source_commands: ChannelSender<SourceCommand>,
-) -> Result<Option<AdminServer>, String> {
+) -> Result<Option<AdminServer>, (Exit, String)> {
     let Some(admin) = &plan.admin else { return Ok(None) };
     let tls = plan.admin_tls.as_ref();
     let server = admin::start_with(admin, tls, cache.clone(), orders, Some(source_commands));
-    let server = server.map_err(|error| error.to_string())?;
+    let server = server.map_err(|error| (exit_of_listeners(&[error.kind()]), error.to_string()))?;
     let console = console_url(server.address(), tls.is_some()).map(tracing::field::display);
     tracing::info!(address = %server.address(), tls = tls.is_some(), console, "admin interface");
     Ok(Some(server))

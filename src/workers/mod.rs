@@ -61,6 +61,11 @@ impl Workers {
         self.listeners.start(config, &self.requests)
     }
 
+    /// The kind of each error of the last [`Workers::listen`].
+    pub fn listen_errors(&self) -> &[io::ErrorKind] {
+        &self.listeners.errors
+    }
+
     /// These sources are about to stop. Their webhooks wait until [`Workers::end_reload`].
     pub fn begin_reload(&mut self, stopped: &[SourceKey]) {
         self.listeners.begin_reload(stopped);

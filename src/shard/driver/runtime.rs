@@ -10,7 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use io_uring::IoUring;
+use io_uring::opcode::{RenameAt, UnlinkAt};
+use io_uring::{IoUring, Probe};
 use monoio::time::TimeDriver;
 use monoio::{FusionRuntime, IoUringDriver, LegacyDriver, RuntimeBuilder};
 
@@ -100,7 +101,13 @@ impl Runtimes {
 /// A ring with COOP_TASKRUN, without it on kernels before 5.19.
 fn ring() -> io::Result<Runtime> {
     // Probe before monoio does, because its own probe hides the error.
-    IoUring::new(2)?;
+    let mut operations = Probe::new();
+    IoUring::new(2)?.submitter().register_probe(&mut operations)?;
+    // A save needs these two, which monoio does not look for.
+    if ![RenameAt::CODE, UnlinkAt::CODE].into_iter().all(|code| operations.is_supported(code)) {
+        let why = "io_uring cannot rename files before Linux 5.11";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+    }
     if !monoio::utils::detect_uring() {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel lacks operations"));
     }

@@ -37,18 +37,21 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use self::endpoint::WebhookEndpoint;
 use self::exchange::PortCell;
 use self::paths::EndpointPaths;
-use self::server::{ListenerMessage, WebhookServer};
+use self::server::{ListenerMessage, MAX_SURPLUS_CONNECTIONS, WebhookServer};
 use super::Port;
 use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::config::http::HttpPlan;
 use crate::config::http::listener::{ListenAddress, ListenerPlan};
-use crate::config::{Config, RoutedPlan};
+use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerRequest;
+use crate::shard::driver::limits::raise_open_files;
 use crate::shard::mailbox::WorkerHandle;
 
 /// Connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
+/// The connections that a listener keeps however few files the process may open.
+const MIN_CONNECTIONS: usize = 8;
 
 /// Every listener of the daemon. To drop it after the shards writes the last replies.
 #[derive(Default)]
@@ -56,6 +59,8 @@ pub(crate) struct Listeners {
     all: Vec<WebhookListener>,
     /// The requests of a source that is about to start wait for it.
     is_reloading: bool,
+    /// Why the listeners of the last start have failed.
+    pub(super) errors: Vec<io::ErrorKind>,
 }
 
 /// One address. To drop it ends the thread, which frees the address.
@@ -76,13 +81,17 @@ impl Listeners {
         counts: &RequestCounts,
     ) -> BTreeMap<SourceKey, String> {
         let mut failed = BTreeMap::new();
+        self.errors.clear();
+        let open_files = raise_open_files().unwrap_or(u64::MAX);
+        let room = connections_per_listener(config, open_files);
         for sources in by_address(config) {
             if self.all.iter().any(|listener| listener.suits(sources[0])) {
                 continue;
             }
-            match WebhookListener::start(&sources, counts, self.is_reloading) {
+            match WebhookListener::start(&sources, counts, self.is_reloading, room) {
                 Ok(listener) => self.all.push(listener),
                 Err(why) => {
+                    self.errors.push(why.kind());
                     failed.extend(sources.iter().map(|it| (it.key.clone(), why.to_string())))
                 }
             }
@@ -157,12 +166,14 @@ impl Drop for Listeners {
 }
 
 impl WebhookListener {
+    /// `room` is the number of connections for which the process has file descriptors.
     fn start(
         sources: &[&Arc<HttpPlan>],
         counts: &RequestCounts,
         is_reloading: bool,
+        room: usize,
     ) -> io::Result<WebhookListener> {
-        let plan = sources[0].listener.clone();
+        let mut plan = sources[0].listener.clone();
         let tls = plan.tls.as_ref().map(tls::load).transpose().map_err(io::Error::other)?;
         let socket = bind(&plan).map_err(|error| {
             let advice = "free that address or set another `listen`";
@@ -177,6 +188,16 @@ impl WebhookListener {
             sources: BTreeMap::new(),
             thread: None,
         };
+        if plan.max_connections > room {
+            plan.max_connections = room;
+            tracing::warn!(
+                %address,
+                max_connections = room,
+                "a webhook listener takes fewer connections than configured, so that the daemon \
+                 keeps file descriptors for itself; raise the hard limit of open files (ulimit \
+                 -Hn), or lower max_connections"
+            );
+        }
         let mut paths = EndpointPaths::default();
         for &source in sources {
             paths.add(listener.register(source, counts), is_reloading);
@@ -252,6 +273,15 @@ impl Drop for WebhookListener {
         // After a panic of that thread the daemon is stopping.
         let _ = self.thread.take().map(JoinHandle::join);
     }
+}
+
+/// The connections that one listener may keep. Webhooks share half of the process's `open_files`,
+/// or a quarter if file sources take their half.
+fn connections_per_listener(config: &Config, open_files: u64) -> usize {
+    let has_files = config.routed.iter().any(|it| matches!(it.source, SourcePlan::File(_)));
+    let of_all = usize::try_from(open_files / if has_files { 4 } else { 2 }).unwrap_or(usize::MAX);
+    let of_one = of_all / by_address(config).count().max(1);
+    of_one.saturating_sub(MAX_SURPLUS_CONNECTIONS).max(MIN_CONNECTIONS)
 }
 
 /// The webhook sources of each listener. No group is empty.

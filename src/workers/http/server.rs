@@ -36,7 +36,7 @@ use crate::ingest::http::{HttpReply, ListenerUpdate};
 use crate::shard::driver::clock::wall;
 
 /// Connections beyond `max_connections` that are kept until they have been answered 503.
-const MAX_SURPLUS_CONNECTIONS: usize = 64;
+pub(super) const MAX_SURPLUS_CONNECTIONS: usize = 64;
 /// Headers of a request; one with more is answered 431.
 const MAX_HEADERS: usize = 100;
 /// The smallest read buffer that hyper accepts.

@@ -13,7 +13,8 @@ use rustls::pki_types::pem::PemObject;
 use tidegate::iggy_wire::build::{encode_header, encode_typed};
 
 use super::{BOUND, Rig, Sender, gzip, head};
-use crate::support::Authority;
+use crate::support::stage::limit;
+use crate::support::{Authority, Daemon, eventually};
 
 const GZIP: &str = "Content-Encoding: gzip\r\n";
 
@@ -251,6 +252,38 @@ fn a_listener_with_tls_serves_only_tls_and_bad_files_refuse_the_start() {
     assert!(rig.connect().post("/events", "", b"plain").is_err());
     silent.assert_closed();
     assert_eq!(rig.payloads("all").len(), 1);
+}
+
+/// The service manager restarts the daemon after exit code 1, but not after 2.
+#[test]
+fn an_address_that_the_machine_does_not_have_yet_is_no_error_of_the_configuration() {
+    let rig = Rig::new(BOUND);
+    let text = std::fs::read_to_string(rig.home.config_file()).unwrap();
+    for own in [rig.port.address(), rig.home.admin()] {
+        // This range is reserved for documentation, so binding to it fails.
+        let late = text.replace(&own.to_string(), "192.0.2.1:8100");
+        let file = rig.home.path().join("late.toml");
+        std::fs::write(&file, late).unwrap();
+        let (code, _, said) = rig.home.run(&["run", "--config", &file.to_string_lossy()]);
+        assert!(code == 1 && said.contains("cannot listen on 192.0.2.1:8100"), "{code} {said}");
+    }
+}
+
+#[test]
+fn idle_senders_leave_the_daemon_its_own_files() {
+    let rig = Rig::new(BOUND);
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", "ulimit -n 256 && exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_tidegate")]);
+    command.args(["run", "--config"]).arg(rig.home.config_file());
+    let daemon = Daemon::spawn(command, &rig.home);
+    daemon.says("takes fewer connections than configured");
+    let connect = |_| std::net::TcpStream::connect(rig.port.address()).unwrap();
+    let _idle = Vec::from_iter((0..300).map(connect));
+    eventually(limit(), "a request behind the idle ones", || {
+        rig.connect().post("/events", "", b"{}").ok().filter(|reply| reply.status == 200)
+    });
+    let open = std::fs::read_dir(format!("/proc/{}/fd", daemon.id()));
+    assert!(open.map_or(true, |files| files.count() < 200), "half of the limit, and its own");
 }
 
 #[test]
