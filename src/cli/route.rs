@@ -211,11 +211,13 @@ fn to_json(
         "partitions": explanation.partitions,
         "verdict": explanation.verdict,
         "reason": explanation.reason,
-        "rule": rule,
         "dead_letter": explanation.dead_letter.as_ref().map(place),
         "stripped": explanation.stripped,
         "why": explanation.why,
     });
+    if let Some(number) = rule {
+        report["rule"] = json!(number);
+    }
     if let Some(payload) = payload {
         report["payload"] = payload.into();
     }

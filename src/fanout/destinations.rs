@@ -20,7 +20,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 pub(super) use self::places::Claims;
 use self::places::{OpenClaims, Tally};
-use self::recent::Recent;
+pub(super) use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
@@ -167,7 +167,7 @@ pub struct Destinations {
     entries: Vec<Destination>,
     entry_index_by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    recent_lookup_cache: Recent,
+    recent_lookup_cache: Recent<DestId>,
     breaker_plan: BreakerPlan,
     max_destinations: u32,
     tally: Tally,
@@ -181,7 +181,7 @@ impl Destinations {
             entries: Vec::new(),
             entry_index_by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            recent_lookup_cache: Recent::default(),
+            recent_lookup_cache: Recent::new(DestId(0)),
             breaker_plan: breaker,
             max_destinations,
             tally: Tally::default(),
@@ -192,7 +192,11 @@ impl Destinations {
     /// Finds the entry for this stream and topic.
     #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        self.recent_lookup_cache.find(stream, topic, || self.find_by_hash(stream, topic))
+        self.recent_lookup_cache.find(
+            (stream, topic),
+            |_| true,
+            || self.find_by_hash(stream, topic),
+        )
     }
 
     #[inline(never)]

@@ -9,6 +9,7 @@ mod binder;
 mod bound;
 mod key;
 mod pinned;
+mod quick;
 #[cfg(test)]
 mod released_results;
 
@@ -19,6 +20,8 @@ pub use self::bound::BoundRoute;
 pub(crate) use self::bound::{Choice, Intent};
 use self::bound::{Place, Shortcut, Target};
 pub(super) use self::pinned::PinnedRoutes;
+pub(super) use self::quick::QuickResult;
+use self::quick::RecentDecisions;
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::destinations::{DestId, Destinations, Standing};
 use super::partition::{self, PartitionRequest};
@@ -131,6 +134,8 @@ pub struct RouteCounters {
 pub struct Router {
     plan: Arc<DeliveryPlan>,
     binder: RouteBinder,
+    /// Set if the source has written rules and tables.
+    recent_decisions: Option<RecentDecisions>,
     dead_letter: Option<DestId>,
     /// The entry of the dead-letter topic and the reason, if the admission lists refuse that topic.
     /// It then takes dead letters only, and no row that names it.
@@ -156,6 +161,8 @@ impl Router {
         let reserved_dead_letter = dead_letter.zip(refusal);
         Router {
             binder: RouteBinder::new(plan.clone(), destinations),
+            recent_decisions: (plan.has_tables && !plan.rules.written().is_empty())
+                .then(RecentDecisions::new),
             plan,
             dead_letter,
             dead_letter_only_destination: reserved_dead_letter,
@@ -251,19 +258,15 @@ impl Router {
         self.settled_by(&bound.shortcut, destinations, bound, row)
     }
 
-    /// Like [`Router::settled`], for a row for which the written rules have made this choice.
+    /// Like [`Router::settled`], for a route whose written rules read columns.
     #[inline(always)]
-    pub(super) fn settled_after_rules(
+    pub(super) fn settled_by_rules(
         &self,
         destinations: &Destinations,
         bound: &BoundRoute,
-        choice: Option<&Choice>,
         row: &impl Columns,
-    ) -> Option<(DestId, u32)> {
-        match choice {
-            Some(_) => self.settled_intent(destinations, bound.intent(choice, None, row)),
-            None => self.settled_by(bound.shortcut_after_rules.as_ref()?, destinations, bound, row),
-        }
+    ) -> Option<QuickResult> {
+        self.recent_decisions.as_ref()?.settled((self, destinations), bound, row)
     }
 
     #[inline(always)]
@@ -295,12 +298,7 @@ impl Router {
         destinations: &Destinations,
         intent: Intent<'_>,
     ) -> Option<(DestId, u32)> {
-        let dest = match intent.target {
-            _ if intent.is_default => return None,
-            Target::Fixed(Place::Topic(_, AdmissionVerdict::Known(dest))) => *dest,
-            Target::Fixed(_) => return None,
-            Target::Named(stream, topic) => destinations.find(stream, topic)?,
-        };
+        let dest = intent.known_destination(destinations)?;
         self.partition_if_healthy(destinations, dest, || intent.partition)
     }
 

@@ -24,7 +24,7 @@ use super::partition::PartitionRequest;
 use super::producer::refused::{UnverifiedPartitionRow, first_refusal_log_line};
 use super::producer::{Producer, Written};
 use super::route::{
-    BoundRoute, Choice, Columns, KeyChoice, PinnedRoutes, RouteError, Routed, choose,
+    BoundRoute, Columns, KeyChoice, PinnedRoutes, QuickResult, RouteError, Routed, choose,
 };
 pub(crate) use super::rules::message::MessageOrigin;
 use super::stamp::MessageStamp;
@@ -122,21 +122,20 @@ impl<'a> BatchWriter<'a> {
         let choice = KeyChoice::Partition(id);
         match self.write_to_record(&mut message, route.stripped(), dest, choice, &[]) {
             Ok(Written::Added) => Ok(()),
-            other => self.handle_unwritten(route, None, message, other),
+            other => self.handle_unwritten(route, message, other),
         }
     }
 
-    /// Handles a message that a fast path has routed, and then could not write. `of_rules` is the
-    /// written rule that has matched it.
+    /// Handles a message that a fast path has routed, and then could not write.
     #[cold]
     #[inline(never)]
     fn handle_unwritten<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
-        of_rules: Option<Choice>,
         message: M,
         result: Result<Written, M::Error>,
     ) -> Result<(), M::Error> {
+        let of_rules = route.choose_by_columns(&message).flatten();
         let message = &mut TransformedMessage::unread(route, message);
         message.decisions.choice = of_rules.or(message.decisions.choice.take());
         match result {
@@ -515,20 +514,18 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         mut message: M,
     ) -> Result<(), M::Error> {
-        let Ok(of_rules) = route.choose_by_columns(&message) else {
+        let Producer { router, destinations, outcomes, .. } = &mut *self.producer;
+        let Some(QuickResult { rule, place }) =
+            router.settled_by_rules(destinations, route, &message)
+        else {
             return self.route_and_append(route, message);
         };
-        let Producer { router, destinations, outcomes, .. } = &mut *self.producer;
-        let place = router.settled_after_rules(destinations, route, of_rules.as_ref(), &message);
-        if place.is_none() && !route.drops(of_rules.as_ref()) {
-            return self.route_and_append(route, message);
-        }
-        of_rules.iter().for_each(|choice| outcomes.count_rule(choice.rule));
+        rule.into_iter().for_each(|index| outcomes.count_rule(index));
         let Some((dest, id)) = place else { return Ok(()) };
-        let stripped = if of_rules.is_none() { route.stripped() } else { &[] };
+        let stripped = if rule.is_none() { route.stripped() } else { &[] };
         match self.write_to_record(&mut message, stripped, dest, KeyChoice::Partition(id), &[]) {
             Ok(Written::Added) => Ok(()),
-            other => self.handle_unwritten(route, of_rules, message, other),
+            other => self.handle_unwritten(route, message, other),
         }
     }
 

@@ -1,12 +1,10 @@
-//! A cache in front of the destination table, for names of typical length. Names are stored inline
-//! as a few words, so a lookup follows no pointer and makes no call.
+//! A cache in front of the destination table or the rules, for names of typical length. Names are
+//! stored inline as a few words, so a lookup follows no pointer and makes no call.
 //!
 //! The cache is cleared when entries are removed. Names that hash to the same entry evict each
 //! other, which at worst costs one table lookup per row.
 
 use std::cell::Cell;
-
-use super::DestId;
 
 /// Four times the default `max_destinations`, so that collisions are rare.
 const SEATS: usize = 1024;
@@ -15,13 +13,12 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The last result for each cache entry.
 #[derive(Debug)]
-pub(super) struct Recent(Box<[Cell<Seat>; SEATS]>);
+pub(in crate::fanout) struct Recent<V: Copy>(Box<[Cell<Seat<V>>; SEATS]>);
 
-/// Stream, topic and their record.
-type Seat = (Name, Name, DestId);
+/// Two names, such as a stream and a topic, and their result.
+type Seat<V> = (Name, Name, V);
 
 const NO_NAME: Name = Name { first: 0, last: 0, length: 0 };
-const EMPTY_SEAT: Seat = (NO_NAME, NO_NAME, DestId(0));
 
 /// A name of 1 to 16 bytes, stored as its two ends, which may overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,32 +28,33 @@ struct Name {
     length: usize,
 }
 
-impl Default for Recent {
-    fn default() -> Recent {
-        Recent(Box::new([EMPTY_SEAT; SEATS].map(Cell::new)))
+impl<V: Copy> Recent<V> {
+    /// `filler` stands in the unused seats, and is never returned.
+    pub fn new(filler: V) -> Recent<V> {
+        Recent(Box::new([(NO_NAME, NO_NAME, filler); SEATS].map(Cell::new)))
     }
-}
 
-impl Recent {
     pub fn clear(&mut self) {
-        self.0.iter().for_each(|seat| seat.set(EMPTY_SEAT));
+        self.0.iter().for_each(|seat| seat.set((NO_NAME, NO_NAME, seat.get().2)));
     }
 
-    /// The cached result of `look_up` for these names.
+    /// The cached result of `look_up` for these names, if there is one that `is_valid`.
     #[inline(always)]
     pub fn find(
         &self,
-        stream: &[u8],
-        topic: &[u8],
-        look_up: impl FnOnce() -> Option<DestId>,
-    ) -> Option<DestId> {
+        (stream, topic): (&[u8], &[u8]),
+        is_valid: impl FnOnce(V) -> bool,
+        look_up: impl FnOnce() -> Option<V>,
+    ) -> Option<V> {
         let Some(stream) = Name::of(stream) else { return look_up() };
         let Some(topic) = Name::of(topic) else { return look_up() };
         let hash = topic.hash(stream.hash(0));
         let seat = &self.0[(hash >> (u64::BITS - SEATS.ilog2())) as usize];
         match seat.get() {
-            (one, other, dest) if one == stream && other == topic => Some(dest),
-            _ => look_up().inspect(|dest| seat.set((stream, topic, *dest))),
+            (one, other, found) if one == stream && other == topic && is_valid(found) => {
+                Some(found)
+            }
+            _ => look_up().inspect(|found| seat.set((stream, topic, *found))),
         }
     }
 }

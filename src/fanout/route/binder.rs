@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::bound::{Place, Shortcut, SourceRules};
 use super::key::PartitionKeyRule;
+use super::quick::QuickRules;
 use super::{AdmissionVerdict, BoundRoute, RouteError, WRITTEN_RULES, admit_destination};
 use crate::batch::TopicName;
 use crate::config::rules::{Rule, RuleOrigin, RuleValue, TemplatePiece};
@@ -24,6 +25,8 @@ pub(super) struct RouteBinder {
     basic_route: BoundRoute,
     /// The routing columns that each table has had, by schema and table name.
     columns_seen: BTreeMap<(String, String), BTreeSet<String>>,
+    /// The number of routes so far that have a quick path.
+    quick_routes: u64,
 }
 
 impl RouteBinder {
@@ -52,7 +55,7 @@ impl RouteBinder {
         let has_transforms = !plan.transforms.is_empty() || set.has_searches();
         let basic_route = BoundRoute {
             shortcut: Shortcut::None,
-            shortcut_after_rules: None,
+            quick_rules: None,
             partition_key_rule: PartitionKeyRule::None,
             stripped: Stripped::default(),
             rules: Arc::new(rules),
@@ -64,7 +67,7 @@ impl RouteBinder {
             transforms: has_transforms.then(|| Arc::new(Transforms::new(plan.clone()))),
             pinned_values: None,
         };
-        RouteBinder { plan, basic_route, columns_seen: BTreeMap::new() }
+        RouteBinder { plan, basic_route, columns_seen: BTreeMap::new(), quick_routes: 0 }
     }
 
     pub fn remember_columns(
@@ -148,9 +151,31 @@ impl RouteBinder {
         let of_keys = reachable.partition_point(|index| *index < set.written().len());
         let of_keys = reachable.split_off(of_keys);
         let first_of_keys = of_keys.first().map(|index| &set.all()[*index]);
+        route.quick_rules = self.quick_rules(&route, &reachable);
         route.written = Arc::new(RuleList::new(set, reachable));
         route.of_keys = Arc::new(RuleList::new(set, of_keys));
         Ok(self.finish(route, first_of_keys))
+    }
+
+    /// Prepares the quick path for a route with these written rules, if they read a column and no
+    /// transform follows them.
+    fn quick_rules(&mut self, route: &BoundRoute, written: &[usize]) -> Option<QuickRules> {
+        let rules = written.iter().map(|index| &self.plan.rules.all()[*index]);
+        let values = rules.flat_map(|rule| {
+            rule.conditions.iter().map(|condition| &condition.value).chain(rule.name_values())
+        });
+        let indexes =
+            BTreeSet::from_iter(values.filter_map(|it| Some(route.table.column(it)?.index)));
+        if indexes.is_empty() || route.transforms.is_some() {
+            return None;
+        }
+        let mut ascending = indexes.iter().copied();
+        self.quick_routes += 1;
+        Some(QuickRules {
+            route_number: self.quick_routes,
+            deciding_columns: (indexes.len() <= 2).then(|| [ascending.next(), ascending.next()]),
+            otherwise: Shortcut::None,
+        })
     }
 
     /// Finds the columns of the rules and of the partition key. `reachable` has the rules that the
@@ -237,8 +262,8 @@ impl RouteBinder {
         };
         if !route.has_written_rules() {
             route.shortcut = shortcut;
-        } else if !route.table.destination_columns.is_empty() {
-            route.shortcut_after_rules = Some(shortcut);
+        } else if let Some(quick) = &mut route.quick_rules {
+            quick.otherwise = shortcut;
         }
         route
     }

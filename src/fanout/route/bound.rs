@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use super::key::PartitionKeyRule;
+use super::quick::QuickRules;
 use super::{AdmissionVerdict, Columns};
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
 use crate::config::rules::{Rule, RuleOrigin, TemplatePiece};
 use crate::fanout::dead_letter::KeptValues;
-use crate::fanout::destinations::DestId;
+use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::naming::{BoundTable, NameConversion, Stripped};
 use crate::fanout::partition::{self, PartitionRequest};
 use crate::fanout::rules::message::{
@@ -71,6 +72,17 @@ pub(super) enum Target<'a> {
 }
 
 impl Intent<'_> {
+    /// The entry of the destination, if it has one and is not a default.
+    #[inline]
+    pub(super) fn known_destination(&self, destinations: &Destinations) -> Option<DestId> {
+        match self.target {
+            _ if self.is_default => None,
+            Target::Fixed(Place::Topic(_, AdmissionVerdict::Known(dest))) => Some(*dest),
+            Target::Fixed(_) => None,
+            Target::Named(stream, topic) => destinations.find(stream, topic),
+        }
+    }
+
     pub(in crate::fanout) fn is_dropped(&self) -> bool {
         matches!(self.target, Target::Fixed(Place::Dropped))
     }
@@ -108,9 +120,8 @@ pub(super) enum Shortcut {
 pub struct BoundRoute {
     /// The shortcut for every row.
     pub(super) shortcut: Shortcut,
-    /// The shortcut for a row that matches no written rule. It is `None` unless those rules may be
-    /// able to decide by the row's columns alone.
-    pub(super) shortcut_after_rules: Option<Shortcut>,
+    /// Set if written rules may be able to decide by the row's columns alone.
+    pub(super) quick_rules: Option<QuickRules>,
     pub(super) partition_key_rule: PartitionKeyRule,
     pub(super) stripped: Stripped,
     pub(in crate::fanout) rules: Arc<SourceRules>,
@@ -163,7 +174,8 @@ impl BoundRoute {
         conversion_at: impl Fn(usize) -> Option<NameConversion>,
     ) -> BoundRoute {
         Arc::make_mut(&mut self.table).set_conversions(&conversion_at);
-        for shortcut in [&mut self.shortcut].into_iter().chain(&mut self.shortcut_after_rules) {
+        let after_rules = self.quick_rules.as_mut().map(|quick| &mut quick.otherwise);
+        for shortcut in [&mut self.shortcut].into_iter().chain(after_rules) {
             if let Shortcut::Columns { indexes, .. } = &shortcut
                 && indexes.iter().flatten().any(|index| conversion_at(*index).is_some())
             {
@@ -223,16 +235,14 @@ impl BoundRoute {
         Ok(Some(Choice { rule, names, key_hash }))
     }
 
-    /// Tries the written rules on the columns of a row. The error says that they need more.
+    /// Tries the written rules on the columns of a row. The outer `None` says that they need more.
     #[inline(always)]
     pub(in crate::fanout) fn choose_by_columns(
         &self,
         row: &impl Columns,
-    ) -> Result<Option<Choice>, Undecided> {
-        if self.shortcut_after_rules.is_none() {
-            return Err(Undecided::UnknownValue);
-        }
-        self.choose(&self.written, &mut ColumnReader { table: &self.table, row })
+    ) -> Option<Option<Choice>> {
+        self.quick_rules.as_ref()?;
+        self.choose(&self.written, &mut ColumnReader { table: &self.table, row }).ok()
     }
 
     /// Tries the rules of `topic_column` and similar keys, which read nothing but the row.

@@ -117,7 +117,7 @@ fn is_meant_for_truncate(rule: &Rule) -> bool {
 fn pinned(route: &BoundRoute, place: Place, partition: PartitionRequest) -> BoundRoute {
     BoundRoute {
         shortcut: Shortcut::None,
-        shortcut_after_rules: None,
+        quick_rules: None,
         partition_key_rule: PartitionKeyRule::Pinned(partition),
         written: Arc::default(),
         of_keys: Arc::default(),

@@ -9,11 +9,12 @@ use crate::config::rules::tests::{CAPTURE, FILE, file_source, source};
 use crate::config::{DeliveryPlan, RoutedPlan, Sample, TableName};
 use crate::fanout::admission::Disposition;
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer};
+use crate::fanout::ensure::TopicFacts;
 use crate::fanout::explain::Explained;
 use crate::fanout::group::Content;
 use crate::fanout::partition;
 use crate::fanout::producer::Producer;
-use crate::fanout::route::Columns;
+use crate::fanout::route::{Columns, KeyChoice, QuickResult, Routed};
 use crate::fanout::transform::TransformedMessage;
 use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
@@ -242,6 +243,7 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
     }
 }
 
+/// Two tables have the same values and different rules, so their cached results must not mix.
 #[test]
 fn the_quick_path_for_columns_agrees_with_the_general_one() {
     let plan = source(
@@ -253,21 +255,32 @@ fn the_quick_path_for_columns_agrees_with_the_general_one() {
          partition_key = 'column.user'",
     );
     let mut producer = Producer::with_plan(plan.delivery);
-    let route = producer.bind("public", "events", &[("kind", false), ("user", true)]).unwrap();
-    let mut decided = 0;
-    for kind in ["debug.x", "paid", "login", " "] {
-        for user in ["u7", "robot", ""] {
-            let buffers = &mut producer.transform_buffers;
-            let row = OutboxRow([kind, user]);
-            let quick = route.choose_by_columns(&row);
-            let Ok(general) = TransformedMessage::new(&route, row, buffers, |_, _| {});
-            let Ok(quick) = quick else { continue };
-            let expected = general.written_rule_index().and(general.decisions.choice.as_ref());
-            assert_eq!(format!("{quick:?}"), format!("{expected:?}"), "{kind} {user}");
-            decided += 1;
-        }
+    let routes = [["kind", "user"], ["user", "kind"]].map(|columns| {
+        producer.bind("public", "events", &columns.map(|name| (name, false))).unwrap()
+    });
+    let values = ["debug.x", "paid", "u7", "u8", "login", " ", "a type of more than 16 bytes"];
+    let rng = &mut fastrand::Rng::with_seed(1);
+    let mut quick_rows = 0;
+    for _ in 0..2000 {
+        let route = rng.choice(&routes).unwrap();
+        let row = OutboxRow([(); 2].map(|()| rng.choice(values).unwrap()));
+        let Producer { router, destinations, transform_buffers, .. } = &mut producer;
+        let quick = router.settled_by_rules(destinations, route, &row);
+        let Ok(general) = TransformedMessage::new(route, row, transform_buffers, |_, _| {});
+        let place = match router.admit(destinations, general.intent()) {
+            Routed::Destination(dest, KeyChoice::Partition(id)) => Some((dest, id)),
+            Routed::Destination(dest, KeyChoice::Later(_)) => {
+                let facts = TopicFacts { partitions: 5, created_at: 1, not_durable: None };
+                destinations.at_mut(dest).facts = Some(facts);
+                None
+            }
+            _ => None,
+        };
+        let expected = QuickResult { rule: general.written_rule_index(), place };
+        assert!(quick.is_none_or(|quick| quick == expected), "{quick:?}, not {expected:?}");
+        quick_rows += usize::from(quick.is_some());
     }
-    assert_eq!(decided, 9, "only the rows of the second rule need their payload");
+    assert!(quick_rows > 1000, "{quick_rows}");
 }
 
 #[test]

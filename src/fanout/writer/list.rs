@@ -216,7 +216,7 @@ impl AdmittedMessageList {
                 places.next();
                 let written = writer.write_to_record(&mut message, &[], dest, choice, &[]);
                 if !matches!(written, Ok(Written::Added)) {
-                    writer.handle_unwritten(route, None, message, written)?;
+                    writer.handle_unwritten(route, message, written)?;
                 }
                 continue;
             }
