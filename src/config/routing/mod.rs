@@ -55,7 +55,7 @@ pub(super) const NAMING_KEYS: &[&str] = &[
     "topic_template",
 ];
 const BOUND_EXAMPLE: &str = "write stream = \"…\" and topic = \"…\" in the source, or a table \
-                             [sources.<name>.routing] with topic_column or rules";
+                             [sources.<name>.routing] with topic_column, by_table or rules";
 const ROUTE_EXAMPLE: &str = "[[sources.<name>.routing.rules]] with topic = \"{field.type}\"";
 
 /// The routing of a source whose messages have neither a table nor columns; `None` if it has

@@ -134,9 +134,13 @@ pub(in crate::config) fn refuse_mixed_keys(section: &Section<'_>) -> bool {
         true => "move default_stream and default_topic to the routing, ",
         false => "",
     };
-    let seen = format!("{key} mixes the keys of routing with those of transforms.route");
-    let expected = "rules, which can read columns, fields and headers alike";
-    let (removed, rules) = (removed.join(" and "), rules.join("\n\n"));
+    let seen = match has_transform && table.path() == keys.routing.path() {
+        true => format!("transforms.route next to routing.{key}"),
+        false => format!("{key} mixes the keys of routing with those of transforms.route"),
+    };
+    let expected = "one place that says where messages go: rules, which can read columns, fields \
+                    and headers alike";
+    let (removed, rules) = (removed.join(", "), rules.join("\n\n"));
     let advice =
         format!("{default}remove {removed}, and add this at the end of the file:\n{rules}");
     table.fail(key, words(seen, expected, advice));

@@ -173,9 +173,12 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
         "[clusters.east]\naddress = {:?}\nusername = \"iggy\"\npassword = \"iggy\"\n\
          allow_untested_server = true\n\
          [sources.copy]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
+         sync_consumer_offsets = true\n\
          include = [{{ stream = {:?}, topic = \"events\" }}]\n\
          [sources.logs]\nkind = \"file\"\nto = \"west\"\npaths = [\"{}/*.log\"]\n\
          stream = {stream:?}\ntopic = \"logs\"\n\
+         routing.admission.on_admission_failure = \"dead_letter\"\n\
+         routing.admission.dead_letter = {{ stream = {stream:?}, topic = \"dead\" }}\n\
          [sources.hooks]\nkind = \"http\"\nto = \"west\"\nlisten = \"{}\"\npath = \"/events\"\n\
          token = \"a token of the monitoring test\"\nstream = {stream:?}\ntopic = \"hooks\"\n",
         stage.pair.up.address(),
