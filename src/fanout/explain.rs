@@ -42,12 +42,12 @@ pub struct Explanation {
     pub why: Vec<String>,
 }
 
-/// The successor of [`Explanation`].
+/// An [`Explanation`], with the fields that cannot be added to that released type.
 pub(crate) struct Explained {
     pub explanation: Explanation,
     /// The payload after the transforms, if the sample has one.
     pub payload: Option<String>,
-    /// The number of the entry of `[[routing.rules]]` that has matched, from 1.
+    /// The number of the rule that matched. The first entry of `[[routing.rules]]` is number 1.
     pub rule: Option<usize>,
 }
 
@@ -105,7 +105,9 @@ impl Explainer<'_> {
         let routing = &plan.routing;
         let mut why = std::mem::take(&mut self.why);
         let partitions = routing.topic_defaults.partitions_count;
-        let (mut to, mut id, mut payload) = (None, None, None);
+        let mut to = None;
+        let mut id = None;
+        let mut payload = None;
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
         } else if message.decisions.unreadable_and_refused.is_some() {

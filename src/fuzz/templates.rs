@@ -48,8 +48,9 @@ fn configured_destination(templates: [&str; 2], schema: &str, table: &str) -> Op
         "{CAPTURE}\n[sources.x.routing]\nstream_template = {stream}\ntopic_template = {topic}\n"
     ));
     let config = Config::parse(&text, "fuzz.toml", &SystemSecrets).ok()?;
-    let template = config.routed[0].delivery.template.as_ref().expect("the accepted templates");
-    Some(template.destination(schema, table))
+    let rule = &config.routed[0].delivery.rules.all()[0];
+    let template = rule.destination.as_ref().expect("the accepted templates");
+    Some(template.fill(|value| value.of_table(schema, table)).expect("only a schema and a table"))
 }
 
 /// Replaces the placeholders in one pass, and panics at any other brace.

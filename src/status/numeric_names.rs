@@ -55,7 +55,8 @@ pub(crate) fn prefix_advice(
     format!("{}, and <reload>; {RENAMES}", change.as_deref().unwrap_or(general))
 }
 
-/// A name that is numeric and contains a value, with a prefix. A column lends its own name to that.
+/// The template `name` with a prefix, if it gives numeric names. For a column, the prefix is the
+/// column's name, so `{column.tenant_id}` becomes `tenant-{column.tenant_id}`.
 fn with_prefix(name: &NameTemplate, is_numeric: bool, usual_prefix: &str) -> Option<String> {
     let value = name.values().next().filter(|_| is_numeric)?;
     let column = value.name.column().map(|column| column.strip_suffix("_id").unwrap_or(column));

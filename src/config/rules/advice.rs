@@ -140,7 +140,8 @@ pub(in crate::config) fn refuse_mixed_keys(section: &Section<'_>) -> bool {
     };
     let expected = "one place that says where messages go: rules, which can read columns, fields \
                     and headers alike";
-    let (removed, rules) = (removed.join(", "), rules.join("\n\n"));
+    let removed = removed.join(", ");
+    let rules = rules.join("\n\n");
     let advice =
         format!("{default}remove {removed}, and add this at the end of the file:\n{rules}");
     table.fail(key, words(seen, expected, advice));

@@ -206,9 +206,9 @@ impl LetterRouter {
         }
     }
 
-    /// The destination of a letter that has only the hash of its value. Patterns and the template
-    /// need the value itself. If the payload lacks it too, the letter keeps the destination that
-    /// they once gave it.
+    /// Routes a letter that records only a hash of its routing value. The hash is compared with the
+    /// payload's value and with the keys of the mapping. If none matches, the letter keeps the
+    /// destination that a pattern or the template gave it, or else goes to the default.
     fn by_hash(
         &self,
         letter: &DeadLetterMessage<'_>,

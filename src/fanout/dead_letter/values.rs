@@ -150,7 +150,8 @@ pub(super) struct LetterReader<'l, 'a> {
     letter: &'l DeadLetterMessage<'a>,
     /// The payload as the written rules see it, if the transforms have not changed it since.
     unedited_payload: Option<&'l [u8]>,
-    /// The other keys have always taken any member of the payload for the column of that name.
+    /// Written rules read a column from the payload only if that is an envelope. Keys such as
+    /// `topic_column` read it from any JSON payload, as they did in earlier releases.
     serves_written_rules: bool,
     /// The values that have been looked up, by their number.
     values: Vec<Option<Found>>,

@@ -125,8 +125,8 @@ impl Destinations {
     /// Admits a topic of an earlier run that has no entry yet, even at the limit.
     pub(in crate::fanout) fn restore(&mut self, name: &TopicName) -> DestId {
         self.tally.live += 1;
-        let (stream, topic) = (name.stream.as_bytes(), name.topic.as_bytes());
-        let id = self.insert_named_entry(Standing::Live, stream, topic);
+        let id =
+            self.insert_named_entry(Standing::Live, name.stream.as_bytes(), name.topic.as_bytes());
         self.at_mut(id).is_restored = true;
         id
     }
@@ -156,8 +156,8 @@ impl Destinations {
 
     /// Begins to route messages that may never be written.
     pub(in crate::fanout) fn begin_claims(&mut self) {
-        let (entry_count, tally) = (self.entries.len(), self.tally);
-        self.open_claims = Some(OpenClaims { entry_count, tally, placed: Vec::new() });
+        let entry_count = self.entries.len();
+        self.open_claims = Some(OpenClaims { entry_count, tally: self.tally, placed: Vec::new() });
     }
 
     /// Returns the table to its state at [`Destinations::begin_claims`]. The ids of the entries
@@ -180,7 +180,8 @@ impl Destinations {
         self.tally = claims.tally;
         claims.placed.iter().for_each(|id| self.at_mut(*id).standing = Standing::Live);
         for entry in claims.entries {
-            let (id, has_names) = (self.next_id(), entry.has_names);
+            let id = self.next_id();
+            let has_names = entry.has_names;
             self.entries.push(entry);
             if has_names {
                 self.index_by_names(id);

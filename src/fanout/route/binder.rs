@@ -197,8 +197,8 @@ impl RouteBinder {
             if index.is_none()
                 && self.columns_seen.get(&table).is_some_and(|it| it.contains(column))
             {
-                let (table, column) = (format!("{schema}.{name}"), column.to_owned());
-                return Err(RouteError { table, column, key });
+                let table = format!("{schema}.{name}");
+                return Err(RouteError { table, column: column.to_owned(), key });
             }
             Ok(index)
         };

@@ -40,7 +40,8 @@ impl LongValueMatcher {
         let conditions = set.all().iter().flat_map(|rule| &rule.conditions);
         let mut numbers = HashMap::new();
         let mut part_numbers = HashMap::new();
-        let (mut patterns, mut parts) = (Vec::new(), Vec::new());
+        let mut patterns = Vec::new();
+        let mut parts = Vec::new();
         let mut searches = 0;
         for test in conditions.flat_map(|condition| &condition.tests) {
             let ValueTest::Pattern(pattern) = test else { continue };

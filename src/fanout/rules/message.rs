@@ -50,7 +50,8 @@ pub(in crate::fanout) struct MessageReader<'a, 'b> {
     context: MessageContext<'a>,
     /// `None` while the payload is not rendered. Fields and headers are then unknown.
     parts: Option<MessageParts<'a>>,
-    /// The values whose fields are found together. It is empty for the `route` transform.
+    /// The values of the written rules. One pass over the payload finds all fields among them. The
+    /// `route` transform reads a single field, and leaves this empty.
     scanned_together: &'a [RuleValue],
     buffers: &'b mut FieldBuffers,
     /// Whether the payload is JSON, once it has been scanned.
@@ -70,8 +71,15 @@ impl<'a, 'b> MessageReader<'a, 'b> {
         buffers: &'b mut FieldBuffers,
     ) -> MessageReader<'a, 'b> {
         let latest = (usize::MAX, MessageValue::NULL);
-        let (is_json, remembered) = Default::default();
-        MessageReader { context, parts, scanned_together, buffers, is_json, latest, remembered }
+        MessageReader {
+            context,
+            parts,
+            scanned_together,
+            buffers,
+            is_json: None,
+            latest,
+            remembered: Vec::new(),
+        }
     }
 
     fn replace_latest(&mut self, value: &RuleValue) -> Result<(), Undecided> {

@@ -390,8 +390,8 @@ fn is_unwrap(transform: &Transform) -> bool {
     matches!(transform, Transform::Fields(FieldTransform { edit: Edit::Unwrap(_), .. }))
 }
 
-/// The JSON object `json` without white space between its members, and without those whose name
-/// `is_named` accepts.
+/// Rewrites the JSON object `json` compactly, and leaves out each member for whose name `is_named`
+/// returns true.
 fn json_without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
     let (mut scanner, mut buffers, mut out) = Default::default();
     let Ok(Some(mut object)) = JsonObject::parse(json.as_bytes(), &mut scanner, &mut buffers)

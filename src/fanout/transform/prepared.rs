@@ -228,8 +228,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         Some(MessageParts::of(&self.route.rules.plan, payload, &self.encoded_headers))
     }
 
-    /// Sends the message along a pinned route, in place of the one that its rules have chosen. If a
-    /// rule has dropped it, it has missed its transforms, and passes them now.
+    /// Sends the message along a pinned route, in place of the one that its rules have chosen. A
+    /// message that matched a `drop` rule was not transformed, so its transforms run now.
     pub fn pin_to(
         &mut self,
         route: &'r BoundRoute,

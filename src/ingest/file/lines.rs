@@ -92,7 +92,7 @@ pub(super) struct Stamp<'a> {
 #[derive(Clone, Default)]
 pub(super) struct Labels {
     /// The path under which the log is written, which a rotation does not change.
-    name: Vec<u8>,
+    name: Arc<[u8]>,
     headers: Vec<u8>,
     key: Option<String>,
 }
@@ -105,7 +105,7 @@ impl Labels {
             let cut = text.ceil_char_boundary(text.len().saturating_sub(u8::MAX.into()));
             encode_header(&mut headers, header, &text[cut..]);
         }
-        let name = name.as_os_str().as_encoded_bytes().to_vec();
+        let name = Arc::<[u8]>::from(name.as_os_str().as_encoded_bytes());
         let key = plan.is_keyed.then(|| XxHash32::oneshot(0, &name).to_string());
         Labels { name, headers, key }
     }
