@@ -280,7 +280,7 @@ fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> 
 
 pub(super) fn encode_usage(process: &ProcessUsage, out: &mut MetricWriter<'_>) -> fmt::Result {
     let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed) as f64;
-    let help = "Log lines dropped because standard error did not take them";
+    let help = "Log lines dropped because standard error was blocked or failed";
     out.plain_counter("tidegate_log_lines_dropped", help, dropped)?;
     if let Some(bytes) = process.resident_bytes {
         out.plain_gauge("process_resident_memory_bytes", "Resident memory", bytes)?;

@@ -16,14 +16,14 @@ pub(super) fn encode(clusters: &[ClusterTrafficReport], out: &mut MetricWriter<'
         })
     });
     let help =
-        "Nodes of a cluster that has several: current, unconfirmed, behind, silent or foreign";
+        "Nodes of a multi-node cluster by state: current, unconfirmed, behind, silent or foreign";
     out.gauge("tidegate_cluster_nodes", help, counts)?;
     let majorities = compared().filter_map(|(key, cluster)| match cluster.majority {
         Majority::Answers => Some(([("cluster", key)], 1_u64)),
         Majority::Lost => Some(([("cluster", key)], 0)),
         Majority::Unknown | Majority::OutOfReach => None,
     });
-    let help = "1 while a majority of the nodes answers; absent if the addresses cannot reach one";
+    let help = "1 if a majority of nodes answers; absent if the addresses lead to too few nodes";
     out.gauge("tidegate_cluster_majority", help, majorities)
 }
 

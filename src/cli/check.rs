@@ -31,8 +31,8 @@ pub struct CheckArgs {
 pub(super) struct CheckOptions {
     #[command(flatten)]
     args: CheckArgs,
-    /// Check only the file and its routing tests, without the secrets, the state directory and the
-    /// ports of the machine that will run it; implies --offline
+    /// Check only the file and its routing tests, not the secrets, state directory or ports;
+    /// implies --offline
     #[arg(long)]
     file_only: bool,
 }

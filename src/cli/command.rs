@@ -62,7 +62,7 @@ enum TopLevelCommand {
     /// Run a plug-in for the daemon
     #[command(hide = true)]
     PluginHost(plugin::HostArgs),
-    /// List the copies of topics that were deleted upstream, and remove them
+    /// List and remove the destination's copies of topics that were deleted upstream
     Prune(prune::PruneArgs),
     #[command(flatten)]
     Remote(remote::RemoteCommand),

@@ -22,7 +22,7 @@ pub(super) enum DeadLetterCommand {
     /// Route the dead letters by the current configuration, and send the letters that are no longer
     /// refused
     Replay(ReplayArgs),
-    /// Give up dead letters, so that they no longer wait; nothing is deleted in Iggy
+    /// Mark dead letters as discarded, so that no replay sends them; nothing is deleted in Iggy
     Discard(DiscardArgs),
 }
 
@@ -53,7 +53,7 @@ struct FilterArgs {
     /// Only the letters in this partition of the dead-letter topic
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u32>,
-    /// Only the letters at these offsets, such as 7 or 7-12, in partition 0 unless you name another
+    /// Only the letters at these offsets, such as 7 or 7-12, in --partition (default: 0)
     #[arg(long, value_name = "OFFSETS", value_parser = parse_offsets)]
     offset: Option<Range<u64>>,
 }
@@ -100,7 +100,7 @@ pub(super) struct ReplayArgs {
     source: SourceArgs,
     #[command(flatten)]
     filter: FilterArgs,
-    /// Send the letters to this topic, whatever routing and admission say
+    /// Send the letters to this topic, bypassing routing and admission
     #[arg(long, value_name = "STREAM/TOPIC")]
     to: Option<String>,
     /// Only report where the letters would go; change nothing

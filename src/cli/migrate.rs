@@ -21,11 +21,11 @@ use crate::secret::Secret;
 /// Arguments of `tidegate migrate`.
 #[derive(Debug, Args)]
 pub(super) struct MigrateArgs {
-    /// The old cluster, as iggy://user:password@host:port; default: $TIDEGATE_FROM, or else that of
-    /// the last pass
+    /// The old cluster, as iggy://user:password@host:port; default: $TIDEGATE_FROM, or else the
+    /// cluster used last time
     #[arg(long, value_name = "CONNECTION")]
     from: Option<String>,
-    /// The new cluster; default: $TIDEGATE_TO, or else that of the last pass
+    /// The new cluster; default: $TIDEGATE_TO, or else the cluster used last time
     #[arg(long, value_name = "CONNECTION")]
     to: Option<String>,
     /// The directory for the migration's configuration and state
@@ -37,7 +37,7 @@ pub(super) struct MigrateArgs {
     /// Leave these topics out; repeatable
     #[arg(long, value_name = "STREAM/TOPIC")]
     exclude: Vec<String>,
-    /// Also move the offsets of this consumer, which is in no group; a number is an id; repeatable
+    /// Also move the offsets of this standalone consumer, given by name or numeric id; repeatable
     #[arg(long, value_name = "NAME")]
     consumer: Vec<String>,
     /// Show what would move and what would not; change nothing
@@ -52,10 +52,10 @@ pub(super) struct MigrateArgs {
     /// Accept the loss of messages that the old cluster removed before they were copied
     #[arg(long)]
     accept_loss: bool,
-    /// How long the copy may stand still, as during an outage
+    /// Fail if copying makes no progress for this long
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "2m")]
     timeout: Duration,
-    /// How long the old cluster must have had no new messages, with --finish
+    /// How long the old cluster must receive no messages before --finish cuts over
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
     quiet_period: Duration,
     /// Print the result of each pass as one JSON object

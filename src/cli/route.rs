@@ -68,7 +68,7 @@ fn header_flag() -> Arg {
 }
 
 fn op_flag() -> Arg {
-    let help = "The operation of the row; by default that of a new row";
+    let help = "The operation of the row; default: INSERT, or SELECT for a poller";
     let flag = Arg::new("op").long("op").value_name("OPERATION").help(help);
     flag.ignore_case(true).value_parser(SAMPLE_OPERATIONS)
 }

@@ -90,11 +90,11 @@ pub struct ResetArgs {
 pub(super) struct ResetCommand {
     #[command(flatten)]
     released: ResetArgs,
-    /// Copy the topic from upstream's first message, after whatever the destination holds. Messages
-    /// that both sides have are repeated
+    /// Append the whole upstream topic to its copy. Messages that the copy already has are
+    /// duplicated
     #[arg(long, requires = "topic", conflicts_with = "refill")]
     append: bool,
-    /// Copy the topic from upstream's first message, where the destination has lost its copy
+    /// Recopy the partitions that the destination has lost, from upstream's first message
     #[arg(long, requires = "topic")]
     refill: bool,
 }

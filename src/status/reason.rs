@@ -79,8 +79,8 @@ reasons! {
         "run a 0.9.x or 0.10.x server",
         "read the server's release notes, then set allow_untested_server = true on the cluster, \
          and <reload>";
-    /// Tidegate does not speak the server's protocol, or the server is
-    /// [Iggy 0.8](iggy-servers.md#iggy-08) in a role that it cannot have. `detail` says which.
+    /// Tidegate does not speak the server's protocol, or an [Iggy 0.8](iggy-servers.md#iggy-08)
+    /// server is a destination or behind a gateway. `detail` says which.
     UNKNOWN_PROTOCOL = Degraded "unknown_protocol",
         "the server speaks a protocol that this release does not know" =>
         "run a 0.9.x or 0.10.x server",
@@ -268,8 +268,8 @@ reasons! {
     /// The feed is comparing the upstream partition with its copy, or is waiting for its turn. If
     /// this persists, read `detail`.
     RESUMING = Starting "resuming";
-    /// The upstream topic or partition is missing, or its log is shorter than before.
-    /// With `on_history_changed = "follow"`, a removed partition is no fault.
+    /// The upstream topic or partition is missing, or its log is shorter than before. With
+    /// `on_history_changed = "follow"`, a removed partition does not degrade the source.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "<from> lacks the topic or the partition, or has fewer messages in it than before" =>
         "wait if <from> is still starting; the daemon retries",
@@ -284,17 +284,17 @@ reasons! {
         "if their addresses have changed, list every node in addresses, and <reload>",
         if Standby "if they are down and will not return soon, see which messages a failover to \
          <to> would lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
-    /// The configured and advertised addresses do not reach a majority of upstream's nodes, as
-    /// behind a load balancer. All figures rest on the node in use.
+    /// The known addresses do not lead to a majority of upstream's nodes, for example behind a load
+    /// balancer. Lag and other figures come from one node, which may be behind.
     UPSTREAM_ONE_NODE = Running "upstream_one_node",
         "the daemon cannot compare the nodes of <from>, so it would not notice if the one that it \
          reads fell behind" =>
         "list every node of <from> in addresses, and <reload>",
         if FromGateway "give the gateway at <from-gateway> a --to for every node, and restart it";
-    /// For longer than `reset_grace`, the node in use has lacked a partition or some of its copied
-    /// messages, and no majority confirms that loss. Once one does, `on_history_changed` applies.
-    /// The reason also appears if every answering node is behind, and the lag has not fallen for
-    /// 15 s.
+    /// The upstream node that Tidegate reads has lacked a partition, or messages that were already
+    /// copied, for longer than `reset_grace`. `on_history_changed` applies only once a majority of
+    /// nodes confirms the loss. This reason also appears if all reachable nodes are behind and the
+    /// source's lag has not fallen for 15 s.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
         "a node of <from> lacks the partition, or has fewer messages in it than before, and no \
          majority of the nodes confirms that" =>
@@ -447,7 +447,7 @@ reasons! {
         "<restart>, after which the source reads its position from <to>; please report this \
          error with the log before it";
     /// The destination topic was deleted, replaced or purged, and `on_destination_lost` is `fail`.
-    /// One command [copies the topic again](../guides/recovery.md#copy-a-topic-again).
+    /// `state reset --refill` [copies the topic again](../guides/recovery.md#copy-a-topic-again).
     DESTINATION_LOST = Error "destination_lost",
         "the copy of <topic> on <to> was deleted, replaced or purged" =>
         "copy everything that <from> still has: run `tidegate state reset --config <config> \
@@ -546,8 +546,8 @@ reasons! {
     CIRCUIT_OPEN = Degraded "circuit_open",
         "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
         "correct the error that <to> reports; the daemon retries after cool_down";
-    /// A stream or topic in use has a [name of digits](admission.md#names-of-digits), which
-    /// Iggy's clients take for a numeric id.
+    /// A stream or topic in use has an [all-digit name](admission.md#names-of-digits), which Iggy's
+    /// clients mistake for an id.
     NUMERIC_NAME = Running "numeric_name",
         "a consumer that asks for such a name can get another stream or topic" =>
         "give the names a prefix in the routing, which renames the destinations, and <reload>";
