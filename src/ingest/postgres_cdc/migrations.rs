@@ -15,6 +15,7 @@
 //! are *in doubt*. They are then only reported, because a stale copy is better than an emptied one.
 
 mod fingerprint;
+mod repair;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -144,7 +145,7 @@ impl Migrations {
     }
 
     fn awaits_size(&self, table: &WatchedTable) -> bool {
-        let is_open = table.staleness.is_some() && !table.is_requested;
+        let is_open = table.staleness.is_some() && !table.repair.is_requested();
         self.max_repair_bytes.is_some() && is_open && !table.has_incomplete_rows
     }
 
@@ -195,7 +196,7 @@ impl Migrations {
                 watched.mark(staleness);
                 outcome.migrated.push((table.name.clone(), table.oid));
             }
-            let is_due = watched.is_requested && watched.staleness.is_some();
+            let is_due = watched.repair.is_requested() && watched.staleness.is_some();
             let digest = table.digest.filter(|_| !watched.awaits_definition());
             outcome.to_send.extend(is_due.then_some(table.name));
             outcome.is_partial |= digest.is_none();
@@ -207,7 +208,7 @@ impl Migrations {
         }
         self.forgo_forbidden_truncates();
         outcome.is_partial |=
-            self.tables.values().any(|it| self.awaits_size(it) && !it.needs_operator);
+            self.tables.values().any(|it| self.awaits_size(it) && !it.repair.needs_operator());
         outcome.must_save = self.tables != before || follows_gap;
         Ok(outcome)
     }
@@ -279,8 +280,7 @@ impl Migrations {
             let bytes = row.optional("bytes")?;
             let is_small = bytes.is_some() && bytes <= self.max_repair_bytes;
             if let Some(table) = self.tables.get_mut(&name).filter(|it| it.staleness.is_some()) {
-                table.is_requested |= is_small;
-                table.needs_operator |= !table.is_requested;
+                table.repair.decide_by_size(is_small);
             }
         }
         Ok(())
@@ -294,7 +294,7 @@ impl Migrations {
             if sent == SentRows::Incomplete {
                 table.mark(Staleness::Values);
                 table.has_incomplete_rows = true;
-                table.needs_operator = true;
+                table.repair.report();
             }
             return None;
         };
@@ -372,9 +372,7 @@ impl Migrations {
             )
         })?;
         table.mark(Staleness::Rows);
-        table.is_requested = true;
-        table.has_consent = true;
-        table.needs_operator = false;
+        table.repair.request_with_consent();
         Ok(())
     }
 
@@ -412,8 +410,7 @@ impl Migrations {
     pub fn cancel_truncates(&mut self) {
         for table in self.tables.values_mut().filter(|table| table.truncate.is_some()) {
             table.truncate = None;
-            table.is_requested = false;
-            table.needs_operator = true;
+            table.repair.cancel();
         }
     }
 
@@ -441,7 +438,7 @@ impl Migrations {
         let is_repaired =
             |it: &&mut WatchedTable| it.oid == oid && it.staleness == Some(Staleness::Values);
         let Some(table) = self.tables.values_mut().find(is_repaired) else { return false };
-        let is_reported = table.needs_operator || self.max_repair_bytes.is_none();
+        let is_reported = table.repair.needs_operator() || self.max_repair_bytes.is_none();
         table.forget_staleness();
         is_reported
     }

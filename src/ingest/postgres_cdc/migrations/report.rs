@@ -36,7 +36,7 @@ impl Migrations {
     }
 
     fn is_reported(&self, table: &WatchedTable) -> bool {
-        let needs_operator = table.needs_operator || self.max_repair_bytes.is_none();
+        let needs_operator = table.repair.needs_operator() || self.max_repair_bytes.is_none();
         table.staleness.is_some() && needs_operator || table.is_in_doubt && !table.awaits_truncate()
     }
 

@@ -2,6 +2,7 @@
 //! migrations.
 
 use super::fingerprint::CatalogColumn;
+use super::repair::Repair;
 use super::*;
 use crate::batch::CaptureStatus;
 
@@ -87,7 +88,8 @@ fn the_entries_of_release_0_5_open_and_the_saved_form_is_frozen() {
     migrations.follow_exclusions(|name| *name != named("hidden"));
     assert_eq!(written(&migrations), GOLDEN);
     assert_eq!(read(GOLDEN).excluded, migrations.excluded);
-    migrations.entry(&named("B b"), false).unwrap().has_consent = false;
+    let without_consent = Repair::Requested { has_consent: false, is_reported: false };
+    migrations.entry(&named("B b"), false).unwrap().repair = without_consent;
     assert_eq!(read(GOLDEN).tables, migrations.tables);
 }
 
@@ -165,6 +167,27 @@ fn stale_rows_need_a_truncate_that_follows_their_last_cause_and_then_a_snapshot(
     assert!(advice(&migrations).contains("<source> --table 'public.B b'`"));
     assert!(migrations.repair(16_410));
     assert_eq!(migrations.problem(), None);
+}
+
+#[test]
+fn emptied_copies_await_their_refill_although_a_second_truncate_is_cancelled() {
+    let mut migrations = read(GOLDEN);
+    let name = named("B b");
+    let ready = Some(&name);
+    migrations.begin_truncates(ready);
+    assert!(migrations.confirm_truncate(&name, ready));
+    migrations.finish_truncates();
+
+    migrations.handle_partitions_changed(&name, Staleness::Rows);
+    assert_eq!(migrations.repair_steps()[&name], RepairStep::Truncate);
+    migrations.begin_truncates(ready);
+    migrations.cancel_truncates();
+    assert_eq!(migrations.tables[&name].repair, Repair::Reported { has_consent: false });
+    assert_eq!(migrations.repair_steps()[&name], RepairStep::Refill);
+
+    let mut restarted = read(&written(&migrations));
+    assert_eq!(restarted.tables[&name].repair, Repair::None);
+    assert_eq!(restarted.repair_steps()[&name], RepairStep::Refill);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::fingerprint::{CatalogTable, Fingerprint, MigrationEffect};
+use super::repair::Repair;
 use crate::batch::KnownTable;
 use crate::config::TableName;
 use crate::ingest::postgres_cdc::snapshot::queue::RepairStep;
@@ -53,21 +54,18 @@ pub(super) struct WatchedTable {
     /// Whether the copies may need a TRUNCATE that the capture must not send unasked. This is only
     /// reported, and does not prevent the repair of a `staleness`.
     pub is_in_doubt: bool,
-    /// Whether a repair has emptied the copies, and has not sent all rows yet.
+    /// Whether a repair has emptied the copies, and has not sent all rows yet. This stays true if
+    /// another TRUNCATE becomes necessary, and even if that one is cancelled.
     pub is_emptied: bool,
     /// Whether the configuration has left the table out since rows of it were sent.
     pub is_excluded: bool,
     /// Whether the copies keep rows of a removed partition, which no snapshot could send again.
     pub has_kept_rows: bool,
-    /// Whether the copies are to be repaired. The fields after this one are not saved.
-    pub is_requested: bool,
-    /// Whether an operator has requested the TRUNCATE.
-    pub has_consent: bool,
+    /// Saved only as whether it is requested. The fields after this one are not saved.
+    pub(super) repair: Repair,
     /// The columns that rows were sent with since the table was last compared with the catalog.
     pub sent_columns: BTreeSet<String>,
     pub truncate: Option<TruncateStage>,
-    /// Whether the capture has found that it may not or cannot repair the copies by itself.
-    pub needs_operator: bool,
     /// Whether a row has moved without its TOASTed values. That is never repaired unasked, because
     /// it will happen again.
     pub has_incomplete_rows: bool,
@@ -97,7 +95,7 @@ impl WatchedTable {
 
     /// Replaces a TRUNCATE that no operator has requested by a report. The rows are still sent.
     pub fn forgo_truncate(&mut self) {
-        if self.staleness == Some(Staleness::Rows) && !self.has_consent {
+        if self.staleness == Some(Staleness::Rows) && !self.repair.has_consent() {
             self.staleness = Some(Staleness::Values);
             self.is_in_doubt = true;
             if self.oid == 0 {
@@ -108,7 +106,7 @@ impl WatchedTable {
 
     /// Whether a requested repair has yet to empty the copies.
     pub fn awaits_truncate(&self) -> bool {
-        self.is_requested
+        self.repair.is_requested()
             && self.staleness == Some(Staleness::Rows)
             && self.truncate != Some(TruncateStage::AwaitsAck)
     }
@@ -182,8 +180,7 @@ impl WatchedTable {
     pub fn finish_truncate(&mut self) {
         self.staleness = Some(Staleness::Values);
         self.truncate = None;
-        self.needs_operator = false;
-        self.has_consent = false;
+        self.repair.finish_truncate();
         if self.oid == 0 {
             self.forget_staleness();
         }
@@ -205,7 +202,7 @@ impl WatchedTable {
 
     pub fn to_saved(&self, name: Option<&TableName>) -> KnownTable {
         let flags = (u32::from(self.staleness == Some(Staleness::Rows)) * HAS_STALE_ROWS)
-            | (u32::from(self.is_requested) * IS_REQUESTED)
+            | (u32::from(self.repair.is_requested()) * IS_REQUESTED)
             | (u32::from(self.is_in_doubt) * IS_IN_DOUBT)
             | (u32::from(self.is_emptied) * IS_EMPTIED)
             | (u32::from(self.is_excluded) * IS_EXCLUDED)
@@ -238,7 +235,7 @@ impl WatchedTable {
             fingerprint: Some(fingerprint).filter(|it| *it != Fingerprint::default()),
             sent_key: Some(sent_key).filter(|key| *key != 0),
             staleness: Some(staleness).filter(|_| is_stale),
-            is_requested: flags & IS_REQUESTED != 0,
+            repair: Repair::from_saved(flags & IS_REQUESTED != 0),
             is_in_doubt: flags & IS_IN_DOUBT != 0,
             // An older release does not say whether a TRUNCATE has preceded the snapshot.
             is_emptied: flags & IS_EMPTIED != 0 || flags == IS_REQUESTED,
