@@ -20,7 +20,7 @@ use super::null_sink::SLOTS;
 use super::testbed::{CaptureTestbed, RowInput, create_slot};
 use super::wait::ConditionWaiter;
 use super::workload::Workload;
-use super::{drain, finish, listed, name_of, postgres, procfs, progress};
+use super::{drain, finish, header, name_of, postgres, procfs, progress};
 use crate::bench::flags;
 use crate::cli::{Exit, report};
 
@@ -107,8 +107,9 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     let mut machine = procfs::machine();
     let options = options(args, rows);
     machine["postgres"] = testbed.session.value("SHOW server_version")?.into();
-    show(format!("options: {}", listed(&options)));
-    show(format!("machine: {}", listed(&machine)));
+    let mut conditions = super::machine(options.clone());
+    conditions["postgres"] = machine["postgres"].clone();
+    show(header(&conditions));
     let mut figures = CaptureFigures { rows, ..CaptureFigures::default() };
     for run in 0..args.runs {
         drain_both(&testbed, run, &mut figures)?;

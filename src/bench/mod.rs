@@ -13,6 +13,7 @@ pub(crate) mod events;
 mod figures;
 mod file;
 mod flags;
+mod header;
 pub mod hop;
 mod http;
 mod latency;
@@ -43,6 +44,7 @@ use clap::{ArgMatches, Subcommand, ValueEnum};
 use serde_json::Value;
 
 use self::error::BenchError;
+use self::header::header;
 use self::relay::{Brokers, RelayOptions};
 use crate::cli::{Exit, report};
 use crate::loopback::{Message, Server, ServerOptions};
@@ -187,13 +189,6 @@ fn machine(settings: Value) -> Value {
 /// The name of an argument's value on the command line.
 fn name_of(value: impl ValueEnum) -> Option<String> {
     value.to_possible_value().map(|value| value.get_name().to_owned())
-}
-
-/// An object's members on one line.
-fn listed(object: &Value) -> String {
-    let members = object.as_object().into_iter().flatten();
-    let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    members.map(|(key, value)| format!("{key} {}", shown(value))).collect::<Vec<_>>().join(", ")
 }
 
 /// Starts a built-in broker. With `discard`, it acks messages without storing them.

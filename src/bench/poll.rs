@@ -13,7 +13,7 @@ use super::figures::{HEADING, SideMeasurements, Spread, rounded};
 use super::null_sink::SLOTS;
 use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
-use super::{drain, listed, machine, name_of, postgres, progress};
+use super::{drain, header, machine, name_of, postgres, progress};
 use crate::cli::report;
 
 const SIDES: [&str; 3] = ["ours", "psql", "capture"];
@@ -55,7 +55,7 @@ pub(super) fn perform(args: &PollArgs) -> Result<String, BenchError> {
     testbed.session.query("VACUUM ANALYZE public.events")?;
     let version = testbed.session.value("SHOW server_version")?;
     let machine = machine(json!({ "postgres": version }));
-    progress(args.json, format!("machine: {}", listed(&machine)));
+    progress(args.json, header(&machine));
     let mut sides: [SideMeasurements; 3] = Default::default();
     for (run, slot) in slots.iter().enumerate() {
         for side in (0..SIDES.len()).map(|turn| (run + turn) % SIDES.len()) {

@@ -12,7 +12,7 @@ use super::error::BenchError;
 use super::figures::{HEADING, SideMeasurements, Spread, json_report, rounded, text_report};
 use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
-use super::{drain, listed, machine, postgres, procfs, progress};
+use super::{drain, header, machine, postgres, procfs, progress};
 use crate::cli::report;
 
 /// Arguments of `tidegate bench snapshot`.
@@ -51,7 +51,7 @@ pub(super) fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
     testbed.session.query("CHECKPOINT")?;
     let version = testbed.session.value("SHOW server_version")?;
     let machine = machine(json!({ "postgres": version }));
-    progress(args.json, format!("machine: {}", listed(&machine)));
+    progress(args.json, header(&machine));
     let mut figures = SnapshotFigures { rows, ..SnapshotFigures::default() };
     for run in 0..args.runs {
         for is_ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {

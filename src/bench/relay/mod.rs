@@ -433,7 +433,7 @@ fn perform(
 ) -> Result<String, BenchError> {
     let size = bench.setting.shape.size;
     let machine = machine(args, bench, ours, peer);
-    progress(args.json, format!("machine: {}", super::listed(&machine)));
+    progress(args.json, super::header(&machine));
     let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
     let mut figures = RelayFigures::new(size, peer.map(Copier::name));
     bench.announce(args, sides.len() as u64)?;

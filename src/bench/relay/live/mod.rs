@@ -35,7 +35,7 @@ use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::figures::percentile;
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, joined, listed, machine, progress};
+use crate::bench::{finish, flags, header, joined, machine, progress};
 use crate::cli::{Exit, report};
 
 /// The number of messages in a send to the busy partition.
@@ -212,7 +212,7 @@ fn perform(
     let waiter = ConditionWaiter::for_bench(limit)?;
     let real = ClusterPair::choose(configured, args.up.clone().zip(args.down.clone()), &waiter)?;
     let bench = LiveBench { args, link, real, payloads, waiter };
-    progress(args.json, format!("machine: {}", listed(&bench.machine())));
+    progress(args.json, header(&bench.machine()));
     if let Some(clusters) = &bench.real {
         // Upstream gets the traffic twice, with and without the mirror.
         let destination = bytes * u64::from(args.runs);

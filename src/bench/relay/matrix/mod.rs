@@ -25,7 +25,7 @@ use crate::bench::client::BenchClient;
 use crate::bench::error::BenchError;
 use crate::bench::figures::{RunCount, json_report};
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{listed, machine};
+use crate::bench::{header, machine};
 use crate::cli::report::complain;
 
 /// The value of `--matrix`.
@@ -68,7 +68,7 @@ pub(super) fn perform(
         BenchClient::connect(server).map_err(|why| BenchError::Server { address, why })?;
     }
     let machine = machine(json!({ "record": args.record }));
-    complain(&format!("machine: {}", listed(&machine)));
+    complain(&header(&machine));
     let limit = |row: &MatrixRow| {
         let messages = row.messages(args.messages);
         wait_limit(messages) + link_allowance(row.path(), messages, row.size)
@@ -85,7 +85,9 @@ pub(super) fn perform(
         }
         complain(&format!("{title}, against {}", row.peer.name()));
         let link = row.path().map(open).transpose()?;
-        link.iter().for_each(|link| complain(&format!("  link: {}", listed(&link.conditions))));
+        if let Some(link) = &link {
+            complain(&header(&json!({ "link": link.conditions })));
+        }
         all.push(measure(row, link, row.payloads(events), args, &waiter)?);
     }
     let table = report::table(&all);
