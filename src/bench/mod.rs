@@ -14,6 +14,7 @@ mod figures;
 mod file;
 mod flags;
 mod header;
+pub(crate) mod help;
 pub mod hop;
 mod http;
 mod latency;

@@ -84,6 +84,7 @@ enum TopLevelCommand {
 
 pub(super) fn command_line() -> clap::Command {
     let program = source_argument::add_both_forms(iggy_connectors::add_flag(Program::command()));
+    let program = program.mut_subcommand("bench", bench::help::group_flags);
     // With one position for all, the manual page lists the subcommands by name.
     help::arrange(program).mut_subcommands(|command| command.display_order(0))
 }

@@ -274,6 +274,17 @@ mod tests {
     }
 
     #[test]
+    fn the_benchmarks_with_many_flags_have_a_short_help() {
+        for (name, most_lines) in [("relay", 90), ("live", 70), ("restart", 60)] {
+            let program = command_line().term_width(100);
+            let shown = program.try_get_matches_from(["tidegate", "bench", name, "--help"]);
+            let help = shown.unwrap_err().to_string();
+            assert!(help.lines().count() <= most_lines, "{help}");
+            assert!(help.contains("\nEmulated link:\n"), "{help}");
+        }
+    }
+
+    #[test]
     fn failover_points_to_cutover_and_not_to_failback() {
         let error =
             command_line().try_get_matches_from(["tidegate", "failover", "dr"]).unwrap_err();

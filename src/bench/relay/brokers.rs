@@ -44,8 +44,8 @@ pub struct Shape {
 /// The kind of the built-in brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct Brokers {
-    /// The Iggy release whose protocol the built-in brokers speak
-    #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
+    /// Iggy release of the built-in brokers: 0.9 or 0.10
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t, hide_possible_values = true)]
     pub server_version: ServerVersion,
 }
 

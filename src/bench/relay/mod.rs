@@ -95,24 +95,8 @@ const SLOWEST_LINK: u64 = 100_000;
 /// Arguments of `tidegate bench relay`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-How the figures are measured:
-  messages_per_second      messages acked between the first ack and the last one, over that time;
-                           across a link or with --config, all of them over the time since launch
-  megabytes_per_second     their payload bytes over that time, in 10^6 bytes
-  start_megabytes          across a link, the payload acked within 4 s of the launch
-  steady_megabytes_per_second  the rate after that start, if the run lasts longer
-  cpu_seconds_per_gb       user and system time of the process from start to end, all threads and
-                           the kernel's workers among them, per 10^9 payload bytes acked
-  cpu_seconds_per_million  the same per million messages
-  link_bytes_per_message   the bytes of all IP packets on a link, in both directions, per message;
-                           those of --link-downloads do not count
-  download_share_percent   what those downloads received, in percent of what the link can carry
-  neighbour_round_trip_ms  the median round trip of another user of a link with --link-rate
-  p50_us, p99_us           from the moment a message was due at its producer until the destination
-                           had acked it, at 10,000 messages a second (--latency, --rate)
-  bottleneck               what `tidegate status` has named most often during the runs
-All figures are medians of the runs, and the two sides alternate. The peer copy performs a mirror's
-polls and sends without reading the records. The peer sdk is the official client in a loop.")]
+The two sides alternate, and all figures are medians of the runs. docs/reference/bench.md defines
+the figures, and has the limits of the flags and the defaults that depend on other flags.")]
 pub struct RelayArgs {
     /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 1_000,
@@ -126,8 +110,7 @@ pub struct RelayArgs {
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub partitions: u32,
-    /// Shards of the mirror and threads of the peer. Unless given, a mirror of one partition keeps
-    /// the daemon's default, because only one shard has work
+    /// Shards of the mirror and threads of the peer
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub shards: u16,
@@ -135,15 +118,14 @@ pub struct RelayArgs {
     #[arg(long, value_name = "SECONDS", conflicts_with = "messages",
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
-    /// Messages per run; the default is 2 GB or 4 million messages, whichever is less, 500 MB of
-    /// different payloads, or what a link with a rate carries in 20 s. With --gateway or --config,
-    /// a run then ends after 20 s
+    /// Messages per run; by default up to 2 GB or 4 million
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
-    /// Whether tidegate verifies the checksum of every message
-    #[arg(long, value_enum, ignore_case = true, default_value_t = Switch::On)]
+    /// Verify the checksum of every message: on or off
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Switch::On,
+          hide_possible_values = true)]
     pub verify: Switch,
-    /// max_batch_bytes of the source. Unless given, the key is not set
+    /// max_batch_bytes of the source; by default it is not set
     #[arg(long, value_name = "BYTES", default_value_t = 8 << 20, hide_default_value = true,
           value_parser = flags::bytes::<u64>(4_096..=60 << 20))]
     pub max_batch_bytes: u64,
@@ -153,19 +135,20 @@ pub struct RelayArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
     pub down: Option<ServerLogin>,
-    /// Milliseconds by which the built-in brokers delay each reply. TCP does not see this
-    /// delay; --link-round-trip measures a distance
+    /// Delay each reply of the built-in brokers; --link-round-trip emulates a real distance
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
           value_parser = flags::millis(0..=10_000))]
     pub round_trip: u64,
-    /// Peer to compare with
-    #[arg(long, value_enum, ignore_case = true, default_value_t = Peer::Copy)]
+    /// sdk (the official client in a loop), copy (a mirror's polls and sends without reading the
+    /// records) or none
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Peer::Copy,
+          hide_possible_values = true)]
     pub peer: Peer,
     /// Runs of each side
     #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
-    /// Seconds of the latency run for each side; 0 skips it
+    /// Length of the latency run; 0 skips it
     #[arg(long, value_name = "SECONDS", default_value_t = 5,
           value_parser = flags::seconds(0..=90))]
     pub latency: u64,
@@ -179,22 +162,21 @@ pub struct RelayArgs {
 pub(crate) struct RelayOptions {
     #[command(flatten)]
     pub clusters: ClusterOptions,
-    /// Spread the messages over this many topics, at most 4,000 with 16,384 partitions together.
-    /// The peers copy only one
+    /// Spread the messages over this many topics
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4_000))]
     pub topics: Option<u32>,
-    /// Messages a second, at most 10 million, at which the benchmark writes the backlog to a real
-    /// server, or else the messages of the latency run. The mirror is not limited
+    /// Messages a second for writing a real server's backlog, or else for the latency run. The
+    /// mirror is not limited
     #[arg(long, value_name = "N", conflicts_with = "duration",
           value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub rate: Option<u32>,
     #[command(flatten)]
     pub brokers: Brokers,
-    /// Compare with tidegate itself between built-in brokers of this release
-    #[arg(long, value_name = "VERSION", value_enum,
+    /// Compare with tidegate on built-in brokers of 0.9 or 0.10
+    #[arg(long, value_name = "VERSION", value_enum, hide_possible_values = true,
           conflicts_with_all = ["peer", "up", "config_file"])]
     pub baseline_version: Option<ServerVersion>,
-    /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
+    /// Encrypt every connection
     #[arg(long, conflicts_with = "config_file")]
     pub tls: bool,
     #[command(flatten)]
@@ -203,18 +185,14 @@ pub(crate) struct RelayOptions {
     pub payloads: PayloadOptions,
     #[command(flatten)]
     pub routing: RoutingOptions,
-    /// Send tidegate's traffic through a gateway beside the far server. Unless --peer is given, the
-    /// peer is tidegate without a gateway. Without --events or --payloads each message is random
+    /// Send the traffic through a gateway beside the far server
     #[arg(long, requires = "link_round_trip",
           conflicts_with_all = ["tls", "matrix", "baseline_version", "round_trip"])]
     pub gateway: bool,
-    /// Compare default settings with both peers at each size and distance that has a target, and
-    /// print a Markdown table with missed targets in bold, which do not change the exit code.
-    /// Progress goes to standard error, and --json has the figures under `rows` and the table under
-    /// `table`. It takes minutes; --runs and --messages (by default 1,000,000, or enough for 20 s
-    /// across a link) set the length. --up and --down add the rows of real servers, and serve every
-    /// row with a link. --link-congestion and --payloads apply, and other flags are refused
+    /// Compare default settings with both peers in a table, which takes minutes: all (without a
+    /// value), local, distant or essential
     #[arg(long, value_name = "ROWS", value_enum, ignore_case = true, num_args = 0..=1,
+          hide_possible_values = true,
           default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",

@@ -38,15 +38,13 @@ const SAMPLED_EVENTS: usize = 10_000;
 /// The arguments that choose the payloads.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct PayloadOptions {
-    /// Send each line of this file as one message, and start over at its end. The file may have
-    /// 1 GiB and 20 million lines, and a line 1 MB. With --matrix it replaces the events
+    /// Send each line of this file as one message
     #[arg(long, value_name = "FILE", conflicts_with = "size")]
     pub payloads: Option<PathBuf>,
-    /// Send generated JSON events of a web shop, of about 150 bytes each
+    /// Send generated JSON events of about 150 bytes
     #[arg(long, conflicts_with_all = ["size", "payloads", "matrix"])]
     pub events: bool,
-    /// Send random bytes whose sizes are spread evenly over a range, such as 100..2kB, within 1
-    /// byte to 1 MB
+    /// Send random bytes with sizes in a range, such as 100..2kB
     #[arg(long, value_name = "MIN..MAX",
           conflicts_with_all = ["size", "payloads", "events", "matrix"])]
     pub sizes: Option<SizeRange>,

@@ -21,13 +21,11 @@ const EXCLUDED_FLAGS: [&str; 9] = [
 /// The arguments that choose how many topics each side routes to.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct RoutingOptions {
-    /// Run tidegate as a routed mirror, which spreads JSON events by a field over this many topics,
-    /// at most 4,000. Unless --peer is given, the peer is a plain mirror. Without --duration, a run
-    /// ends after 12 s at the latest
+    /// Route JSON events by a field to this many topics
     #[arg(long, value_name = "N", conflicts_with_all = EXCLUDED_FLAGS,
           value_parser = clap::value_parser!(u32).range(1..=4_000))]
     pub route_topics: Option<u32>,
-    /// Compare with tidegate itself, routing the same events to this many topics
+    /// Compare with tidegate routing to this many topics
     #[arg(long, value_name = "N", requires = "route_topics", conflicts_with = "peer",
           conflicts_with_all = EXCLUDED_FLAGS,
           value_parser = clap::value_parser!(u32).range(1..=4_000))]

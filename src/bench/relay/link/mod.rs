@@ -63,50 +63,46 @@ pub(super) const LINK_FLAGS: [&str; 8] = [
 /// The link's arguments.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct LinkOptions {
-    /// Put a server behind a link with this round trip, which delays real packets. It needs network
-    /// namespaces, /dev/net/tun and the program ip
+    /// Put a server behind a link with this round trip
     #[arg(long, value_name = "MS", group = "linked", conflicts_with = "round_trip",
           value_parser = flags::millis(1..=1_000))]
     pub link_round_trip: Option<u64>,
-    /// The share of TCP segments that the link loses, in each direction
+    /// TCP segments lost in each direction
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0, requires = "link_round_trip",
           conflicts_with = "round_trip", value_parser = percent)]
     pub link_loss: f64,
-    /// Limit each direction of the link to this rate, behind a queue: a number of Mbit/s, or with
-    /// its unit, from 64kbit to 100Gbit
+    /// Limit each direction, in Mbit/s or with a unit as in 64kbit
     #[arg(long, value_name = "RATE", requires = "link_round_trip", conflicts_with = "round_trip",
           value_parser = bit_rate)]
     pub link_rate: Option<u64>,
-    /// Add up to this much delay in each direction, drawn anew every 10 ms. Packets keep their
-    /// order
+    /// Most extra delay in each direction
     #[arg(long, value_name = "MS", default_value_t = 0, requires = "link_round_trip",
           conflicts_with = "round_trip", allow_negative_numbers = true,
           value_parser = flags::advised_millis(0..=1_000, "omit the flag for a steady delay"))]
     pub link_jitter: u64,
-    /// The longest wait in the queue of a link with a rate; the default is one round trip, and at
-    /// least 20 ms
+    /// Longest wait in the queue; by default one round trip
     #[arg(long, value_name = "MS", requires = "link_rate", conflicts_with = "round_trip",
           allow_negative_numbers = true,
           value_parser = flags::advised_millis(1..=1_000, "omit the flag for one round trip"))]
     pub link_queue: Option<u64>,
-    /// Share a link that has a rate with this many bulk downloads. Each is one TCP transfer with
-    /// CUBIC in the direction of the messages, and starts 4 s before every run
+    /// Bulk downloads that share a link with a rate
     #[arg(long, value_name = "N", default_value_t = 0, requires = "link_rate",
           conflicts_with = "round_trip", allow_negative_numbers = true,
           value_parser = download_count)]
     pub link_downloads: u32,
-    /// The server behind the link
+    /// The server behind the link: up or down
     #[arg(
         long,
         value_name = "SIDE",
         value_enum,
+        hide_possible_values = true,
         ignore_case = true,
         default_value_t,
         requires = "link_round_trip",
         conflicts_with = "round_trip"
     )]
     pub link_far: Far,
-    /// The congestion control at both ends of a link, unless a program selects its own
+    /// Congestion control at both ends
     #[arg(
         long,
         value_name = "NAME",

@@ -51,26 +51,8 @@ const LAST_MESSAGES: &str = "the last message of every partition at the destinat
 /// Arguments of `tidegate bench live`.
 #[derive(Debug, Args)]
 #[command(mut_args = LinkOptions::with_usual_link, after_help = "\
-Every partition first gets one message. When all are copied, the mirror rests for a quarter of
---seconds. Each send then goes to a partition that is drawn by Zipf's law, so a few are busy and
-most are quiet. A run fails unless the copy is complete and exact. The same traffic is then
-sent again without the mirror, if upstream's CPU time can be measured.
-
-How the figures are measured:
-  p50_ms to max_ms          the lag, from upstream's append of a message to the destination's, by
-                            the servers' own clocks; no copy can beat half the round trip
-  clock_skew_ms             how far a real destination's clock is ahead of upstream's, which is
-                            taken out of the lag; clock_error_ms is the most that can remain
-  link_bytes_per_message    the bytes of all IP packets on the link, in both directions, from the
-                            first send until the copy is complete, per message
-  stored_bytes_per_message  what upstream stores for a message, with Iggy's headers
-  messages_per_second       the rate that the producer reached
-  cpu_percent               the daemon's CPU time, in percent of one core
-  upstream_cpu_percent      the same for all nodes of upstream; also ..._without_mirror
-  upstream_load             the CPU time that the mirror adds there, over the time without it
-  bottleneck                what `tidegate status` has named most often, if the mirror fell behind
-  mirror_errors             the mirror's failed operations in all runs, as in an outage
-All figures are medians of the runs. The lag and the rate leave out the messages of --busy.")]
+The lag is the time from upstream's append of a message to the destination's. All figures are
+medians of the runs. docs/reference/bench.md defines them, and has the limits of the flags.")]
 pub(crate) struct LiveArgs {
     #[command(flatten)]
     clusters: ClusterOptions,
@@ -96,12 +78,10 @@ pub(crate) struct LiveArgs {
     /// Also send this many messages a second, 100 at a time, to one partition of a further topic
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     busy: Option<u32>,
-    /// Send each line of this file as one message, instead of generated JSON events of about 150
-    /// bytes. The file may have 1 GiB and 20 million lines, and a line 1 MB
+    /// Send each line of this file as one message, instead of generated JSON events
     #[arg(long, value_name = "FILE")]
     payloads: Option<PathBuf>,
-    /// Send random bytes of one size, or of sizes that are spread evenly over a range such as
-    /// 100..2kB, within 1 byte to 1 MB
+    /// Send random bytes of one size or a range, such as 100..2kB
     #[arg(long, visible_alias = "size", value_name = "MIN..MAX", conflicts_with = "payloads")]
     sizes: Option<SizeRange>,
     /// Reach the servers directly, without an emulated link, as --config does
@@ -109,7 +89,7 @@ pub(crate) struct LiveArgs {
     no_link: bool,
     #[command(flatten)]
     link: LinkOptions,
-    /// Send tidegate's traffic through a gateway beside the far server
+    /// Send the traffic through a gateway beside the far server
     #[arg(long)]
     gateway: bool,
     #[command(flatten)]

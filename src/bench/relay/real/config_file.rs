@@ -25,13 +25,12 @@ const OTHER_SERVERS: [&str; 4] = ["up", "down", "server_version", "gateway"];
 #[derive(Clone, Debug, Default, Args)]
 #[group(id = "configured", multiple = true, conflicts_with_all = OTHER_SERVERS)]
 pub(crate) struct ClusterOptions {
-    /// Run between two clusters of this configuration file, with their credentials, TLS and
-    /// gateways, in a new stream that is removed afterwards
+    /// Run between two clusters of this file, in a temporary stream
     // An argument with the id `config` would get a default file.
     #[arg(long = "config", value_name = "FILE",
           conflicts_with_all = crate::bench::relay::link::LINK_FLAGS)]
     config_file: Option<PathBuf>,
-    /// The cluster to read from; the default is that of the file's mirrors
+    /// The cluster to read from; by default that of the file's mirrors
     #[arg(long, value_name = "CLUSTER", requires_all = ["config_file", "to"])]
     from: Option<String>,
     /// The cluster to write to
