@@ -21,7 +21,12 @@ export function state({ status, reason }) {
 
 /** A name from outside. Its writing direction cannot reorder the text around it. */
 export function name(text) {
-  return html("bdi", {}, text);
+  return html("bdi", {}, typeof text === "string" ? breakableAtSlashes(text) : text);
+}
+
+/** A path that is too long for its line then wraps between its parts, and not within one. */
+function breakableAtSlashes(path) {
+  return path.split(/(?<=\/)/).map((part, at) => [at > 0 && html("wbr", {}), part]);
 }
 
 export function muted(...content) {

@@ -53,8 +53,10 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     shows_a_bottleneck(&browser);
     shows_what_a_gateway_saves(&browser);
     flow::shows_what_a_failover_would_lose(&browser, &brokers);
+    wraps_only_long_names(&browser);
     browser.resize(360, 600);
     browser.until("document.documentElement.scrollWidth <= innerWidth && innerWidth == 360");
+    wraps_only_long_names(&browser);
     stays_within(&browser, &origin);
 
     let prefixed = format!("http://{}/tidegate/", prefix_proxy(home.admin()));
@@ -202,6 +204,36 @@ fn shows_what_a_gateway_saves(browser: &Browser) {
         })()"#,
     );
     assert_eq!(shown, json!([["Ratio", "Saved"], ["–", "–"], ["5.0×", "4 GiB"]]));
+}
+
+/// Puts other names into a copy of the page, and looks at how they are laid out.
+fn wraps_only_long_names(browser: &Browser) {
+    let shown = browser.eval(
+        r##"(async () => {
+            const { name } = await import(new URL("console/parts.js", location));
+            const page = document.documentElement;
+            const copy = document.body.appendChild($("main").cloneNode(true));
+            const rename = (css, text) => [...copy.querySelectorAll(css)].map((place) => {
+                place.replaceChildren(name(text));
+                return place.firstChild;
+            });
+            const isBroken = (part) => {
+                const range = new Range();
+                range.selectNodeContents(part);
+                return range.getClientRects().length > 1;
+            };
+            const places = ".box strong, .arrow a, td.name, #summary h2, #standby h3, dd";
+            const brokenParts = (names) => names.flatMap((it) => [...it.childNodes])
+                .filter(isBroken).map((part) => part.textContent);
+            const short = brokenParts(rename(places, "warehouse/shipments/shop"));
+            const inTables = brokenParts(rename("td.name", "warehouse_of_northern_europe/shop"));
+            rename(places, "x".repeat(255));
+            const excess = page.scrollWidth - page.clientWidth;
+            copy.remove();
+            return { short, inTables, excess };
+        })()"##,
+    );
+    assert_eq!(shown, json!({ "short": [], "inTables": [], "excess": 0 }));
 }
 
 /// Values that a test cannot make a daemon reach.
