@@ -1,19 +1,33 @@
-//! A state directory that release 0.6.0 has written opens whole.
+//! A state directory that a release has written opens whole.
 //!
-//! Its mirror `dr` has copied two topics, of which `scratch` was then deleted and retired. Its
-//! capture `shop` was stopped in a repair, between the TRUNCATE of `users` and that table's rows.
-//! `0.6.0.json` is what `state show --json` of that release has printed, without `files`.
+//! `tests/golden/state/<version>/` is such a directory without its locks, and `<version>.json` is
+//! what `state show --json` of that release has printed, without `files`.
+
+mod restored;
 
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
 
-use crate::support::{Daemon, Home, Port};
+use crate::support::stage::limit;
+use crate::support::{Daemon, Home, Port, eventually, when};
 
-const SOURCES: &str = r#"
+struct Release {
+    version: &'static str,
+    /// The names of the two clusters, upstream first.
+    clusters: [&'static str; 2],
+    sources: &'static str,
+}
+
+/// The mirror `dr` has copied two topics, of which `scratch` was then deleted and retired. The
+/// capture `shop` was stopped in a repair, between the TRUNCATE of `users` and that table's rows.
+const V0_6_0: Release = Release {
+    version: "0.6.0",
+    clusters: ["east", "destination"],
+    sources: r#"
 [sources.dr]
 kind = "iggy"
 from = "east"
@@ -30,31 +44,135 @@ snapshot = "initial"
 row_headers = true
 max_repair_bytes = "256MiB"
 routing = { stream_template = "shop", topic_template = "{table}" }
-"#;
+"#,
+};
 
-/// A home with that state. The ports stand for its servers, all of which are down.
-fn released_home([east, destination, postgres]: &[Port; 3]) -> Home {
-    let home = Home::new();
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state/0.6.0");
-    for file in fs::read_dir(golden).unwrap().map(Result::unwrap) {
-        fs::copy(file.path(), home.state_dir().join(file.file_name())).unwrap();
-    }
-    let mut text = format!("[daemon]\nstate_dir = {:?}\nshards = 2\n", home.state_dir());
-    text += &format!("[admin]\nlisten = '{}'\n", home.admin());
-    text += &SOURCES.replace("$POSTGRES", &postgres.address().to_string());
-    for (cluster, port) in [("east", east), ("destination", destination)] {
-        text += &format!("[clusters.{cluster}]\naddress = '{}'\n", port.address());
-        text += "username = 'iggy'\npassword = 'iggy'\n";
-    }
-    fs::write(home.config_file(), text).unwrap();
-    home
+/// * `dr` has followed a purge and a recreation, retired `scratch`, and synced consumer groups.
+/// * `back` has failed back, without the deleted topic `gone` and the purged part of `emptied`.
+/// * `held` has stopped at the nonempty destination `busy`, and must copy `again` once more.
+/// * `hooks` has made seven dead letters, and replayed the three refunds among them.
+/// * `shop` has captured a plain table and a partitioned one.
+const V0_7_0: Release = Release {
+    version: "0.7.0",
+    clusters: ["east", "west"],
+    sources: r#"
+[sources.dr]
+kind = "iggy"
+from = "east"
+to = "west"
+include = [{ stream = "live", topic = "*" }]
+on_history_changed = "follow"
+sync_consumer_offsets = true
+discovery_interval = "1s"
+consumer_offsets_interval = "1s"
+
+[sources.back]
+kind = "iggy"
+from = "east"
+to = "west"
+include = [{ stream = "site", topic = "*" }]
+on_history_changed = "follow"
+sync_consumer_offsets = true
+discovery_interval = "1s"
+consumer_offsets_interval = "1s"
+
+[sources.held]
+kind = "iggy"
+from = "east"
+to = "west"
+include = [{ stream = "jobs", topic = "*" }]
+on_history_changed = "follow"
+sync_consumer_offsets = true
+discovery_interval = "1s"
+consumer_offsets_interval = "1s"
+
+[sources.hooks]
+kind = "http"
+to = "west"
+listen = "$WEBHOOKS"
+path = "/events"
+
+[sources.hooks.transforms.route]
+topic_field = "type"
+default_stream = "hooks"
+mapping = { order = "order", refund = "refund", signup = "signup", spam = "spam" }
+
+[sources.hooks.transforms.unwrap_envelope]
+field = "data"
+
+[sources.hooks.routing.admission]
+mode = "denylist"
+denylist = [{ stream = "hooks", topic = "spam" }]
+on_admission_failure = "dead_letter"
+dead_letter = { stream = "hooks", topic = "dead" }
+
+[sources.shop]
+kind = "postgres_cdc"
+to = "west"
+connection = "postgresql://tidegate@$POSTGRES/shop"
+tables = ["public.*"]
+snapshot = "initial"
+row_headers = true
+max_repair_bytes = "256MiB"
+routing = { stream_template = "shop", topic_template = "{table}" }
+"#,
+};
+
+/// A home with the state of a release. Its Postgres server is down.
+struct Upgrade {
+    home: Home,
+    _ports: [Port; 2],
 }
 
-fn shown(home: &Home) -> Value {
-    let config = home.config_file().display().to_string();
-    let (code, out, err) = home.run(&["state", "show", "--json", "--config", &config]);
-    assert_eq!(code, 0, "{out}{err}");
-    serde_json::from_str(&out).unwrap()
+impl Upgrade {
+    fn new(release: &Release, clusters: [SocketAddr; 2]) -> Upgrade {
+        let home = Home::new();
+        for file in fs::read_dir(golden(release.version)).unwrap().map(Result::unwrap) {
+            fs::copy(file.path(), home.state_dir().join(file.file_name())).unwrap();
+        }
+        let [postgres, webhooks] = [Port::hold(), Port::hold()];
+        let mut text = format!("[daemon]\nstate_dir = {:?}\nshards = 2\n", home.state_dir());
+        text += &format!("[admin]\nlisten = '{}'\n", home.admin());
+        let sources = release.sources.replace("$POSTGRES", &postgres.address().to_string());
+        text += &sources.replace("$WEBHOOKS", &webhooks.address().to_string());
+        for (cluster, address) in release.clusters.into_iter().zip(clusters) {
+            text += &format!("[clusters.{cluster}]\naddress = '{address}'\n");
+            text += "username = 'iggy'\npassword = 'iggy'\n";
+        }
+        fs::write(home.config_file(), text).unwrap();
+        Upgrade { home, _ports: [postgres, webhooks] }
+    }
+
+    fn start(&self) -> Daemon {
+        Daemon::start_written(&self.home, &[])
+    }
+
+    /// What a subcommand prints with `--json`.
+    #[track_caller]
+    fn ask(&self, words: &[&str], exit: i32) -> Value {
+        let config = self.home.config_file().display().to_string();
+        let (code, out, err) = self.home.run(&[words, &["--json", "--config", &config]].concat());
+        assert_eq!(code, exit, "{out}{err}");
+        serde_json::from_str(&out).unwrap()
+    }
+}
+
+fn golden(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state").join(name)
+}
+
+fn source_status(daemon: &Daemon, key: &str) -> Option<Value> {
+    daemon.status()?["sources"].as_array()?.iter().find(|it| it["key"] == key).cloned()
+}
+
+/// Waits until a partition of the topic has this reason code.
+#[track_caller]
+fn await_reason(daemon: &Daemon, source: &str, topic: &TopicName, reason: &str) {
+    let is_it =
+        |feed: &Value| feed["upstream"]["topic"] == *topic.topic && feed["reason"] == reason;
+    eventually(limit(), &format!("reason {reason:?} of {topic}"), || {
+        when(source_status(daemon, source)?["feeds"].as_array()?.iter().any(is_it))
+    });
 }
 
 /// Later releases may add fields. Those in `changing` are not compared.
@@ -76,17 +194,38 @@ fn assert_contains(seen: &Value, released: &Value, changing: &[&str]) {
     }
 }
 
+/// Compares `state show` with the release's, before and after a run during which all servers are
+/// down.
+fn assert_outlasts_a_run(release: &Release) -> Upgrade {
+    let clusters = [Port::hold(), Port::hold()];
+    let upgrade = Upgrade::new(release, clusters.each_ref().map(Port::address));
+    let released = fs::read(golden(&format!("{}.json", release.version))).unwrap();
+    let released = serde_json::from_slice(&released).unwrap();
+    assert_contains(&upgrade.ask(&["state", "show"], 0), &released, &[]);
+
+    let daemon = upgrade.start();
+    // With upstream down, only the saved mark can tell the daemon of the deletion.
+    await_reason(&daemon, "dr", &TopicName::new("live", "scratch"), "upstream_deleted");
+    daemon.stop();
+    let changing = ["shard", "sequence", "clean_stop", "errors"];
+    assert_contains(&upgrade.ask(&["state", "show"], 0), &released, &changing);
+    upgrade
+}
+
 #[test]
 fn a_retired_topic_and_an_unfinished_repair_of_0_6_0_outlast_a_run() {
-    let ports = std::array::from_fn(|_| Port::hold());
-    let home = released_home(&ports);
-    let released = serde_json::from_str(include_str!("../golden/state/0.6.0.json")).unwrap();
-    assert_contains(&shown(&home), &released, &[]);
+    assert_outlasts_a_run(&V0_6_0);
+}
 
-    let mut daemon = Daemon::start_written(&home, &[]);
-    // With upstream down, only the saved mark can tell the daemon of the deletion.
-    let retired = TopicName::new("live", "scratch");
-    daemon.wait_for_reason(Duration::from_secs(60), &retired, 0, "upstream_deleted");
-    daemon.stop();
-    assert_contains(&shown(&home), &released, &["shard", "sequence", "clean_stop", "errors"]);
+#[test]
+fn the_positions_stops_and_watched_tables_of_0_7_0_outlast_a_run() {
+    let upgrade = assert_outlasts_a_run(&V0_7_0);
+    // `state show` omits a table's fingerprint, and whether a partition has rows.
+    let files = (0..2).map(|shard| upgrade.home.state_dir().join(format!("shop.{shard}.state")));
+    let saved: Vec<u8> = files.filter_map(|file| fs::read(file).ok()).flatten().collect();
+    let fingerprint =
+        "2 0 0 bf1ca8e2 84e1247a 8366446d fe5cd5a4 f1b63d16 61d84e45 e9ca40df 4 public.users";
+    for entry in [fingerprint, "events_2\x000 0"] {
+        assert!(String::from_utf8_lossy(&saved).contains(entry), "{entry:?}");
+    }
 }
