@@ -53,21 +53,27 @@ fn both_releases_are_mirrored_through_a_gateway_in_fewer_bytes() {
             payload: format!("{{\"number\":{number},\"gate\":\"B\"}}").repeat(repeats).into(),
             ..rig.workload.message(0, number, THEN)
         };
-        // The batch and the single message are each longer than a block.
-        pair.up.append(&rig.topic, 0, &Vec::from_iter((0..3000).map(|number| event(number, 8))));
-        pair.up.append(&rig.topic, 0, &[event(3000, 40_000)]);
-        let mut daemon = rig.start();
-        rig.copied(&mut daemon);
-        daemon.stop();
-        rig.assert_exact();
         let bytes = |kind: &str, direction: &str| {
             gateway.metric(&format!("{kind}_bytes_total{{direction=\"{direction}\"}}"))
         };
+        // On a busy machine, a connection tries less compression after 512 KiB. The ratio is
+        // therefore certain only before that.
+        pair.up.append(&rig.topic, 0, &Vec::from_iter((0..300).map(|number| event(number, 40))));
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
         for direction in ["requests", "replies"] {
-            let original = bytes("original", direction);
+            eventually(limit(), "the count", || when(bytes("original", direction) > 1 << 18));
             let packed = bytes("packed", direction);
-            assert!(original > 1 << 20 && packed < original / 4, "{original} as {packed}");
+            let original = bytes("original", direction);
+            assert!(packed < original / 4, "{original} as {packed}");
         }
+        // The batch and the single message are each longer than a block.
+        let batch = Vec::from_iter((300..3300).map(|number| event(number, 8)));
+        pair.up.append(&rig.topic, 0, &batch);
+        pair.up.append(&rig.topic, 0, &[event(3300, 40_000)]);
+        rig.copied(&mut daemon);
+        daemon.stop();
+        rig.assert_exact();
         let before = bytes("original", "replies");
         let (code, said) = run(&rig, &["verify"]);
         assert!(code == 0 && bytes("original", "replies") > before + (2 << 20), "{said}");
