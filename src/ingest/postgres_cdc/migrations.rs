@@ -65,6 +65,8 @@ pub(crate) struct Migrations {
     unnamed: BTreeMap<u32, WatchedTable>,
     /// The tables that the configuration has left out since rows of them were sent.
     excluded: BTreeSet<TableName>,
+    /// The OIDs of the tables with an incomplete row that their unacked snapshot has not read.
+    incomplete_after_snapshot: BTreeSet<u32>,
     /// Whether the tables of the next query are in doubt, because a reset has left a gap.
     pub follows_gap: bool,
     /// Whether `capture_operations` has both DELETE and TRUNCATE. Otherwise consumers may keep rows
@@ -292,9 +294,7 @@ impl Migrations {
         let table = self.entry(name, true)?;
         let SentRows::Described { oid, xid, key, columns } = sent else {
             if sent == SentRows::Incomplete {
-                table.mark(Staleness::Values);
-                table.has_incomplete_rows = true;
-                table.repair.report();
+                table.mark_incomplete();
             }
             return None;
         };
@@ -315,6 +315,12 @@ impl Migrations {
             staleness = staleness.max(Some(Staleness::Values));
         }
         Some(self.tables.get_mut(name)?.mark(staleness?))
+    }
+
+    /// Records that the table's incomplete row has followed the last row of a snapshot, whose ack
+    /// therefore does not repair it.
+    pub fn handle_incomplete_after_snapshot(&mut self, name: &TableName) {
+        self.incomplete_after_snapshot.extend(self.tables.get(name).map(|table| table.oid));
     }
 
     /// Records that Postgres has sent the TRUNCATE with which transaction `xid` rewrote this table.
@@ -435,11 +441,15 @@ impl Migrations {
     /// Records that a snapshot has sent the rows of this table. Returns whether that has repaired
     /// copies that status reports.
     pub fn repair(&mut self, oid: u32) -> bool {
+        let stays_incomplete = self.incomplete_after_snapshot.remove(&oid);
         let is_repaired =
             |it: &&mut WatchedTable| it.oid == oid && it.staleness == Some(Staleness::Values);
         let Some(table) = self.tables.values_mut().find(is_repaired) else { return false };
         let is_reported = table.repair.needs_operator() || self.max_repair_bytes.is_none();
         table.forget_staleness();
-        is_reported
+        if stays_incomplete {
+            table.mark_incomplete();
+        }
+        is_reported && !stays_incomplete
     }
 }

@@ -118,6 +118,28 @@ fn a_saved_repair_sends_no_truncate_that_is_turned_off() {
 }
 
 #[test]
+fn no_truncate_follows_its_watermark_once_consumers_keep_rows() {
+    let mut migrations = read(GOLDEN);
+    let name = named("B b");
+    assert_eq!(migrations.begin_truncates(Some(&name)), [named("B b")]);
+    migrations.handle_rows_kept(&name);
+    migrations.repair_steps();
+    assert!(!migrations.confirm_truncate(&name, Some(&name)));
+}
+
+#[test]
+fn the_ack_of_a_snapshot_does_not_repair_a_row_that_has_moved_after_it() {
+    let mut migrations = read(GOLDEN);
+    let name = named("a");
+    migrations.handle_incomplete_after_snapshot(&name);
+    migrations.observe(&name, SentRows::Incomplete);
+    assert!(!migrations.repair(16_400));
+    assert!(migrations.tables[&name].has_incomplete_rows);
+    assert!(migrations.repair(16_400), "the next snapshot repairs it");
+    assert_eq!(migrations.tables[&name].staleness, None);
+}
+
+#[test]
 fn a_gap_that_no_query_has_followed_is_saved() {
     let saved = written(&Migrations { follows_gap: true, ..read(GOLDEN) });
     assert_eq!(saved.strip_prefix(GOLDEN), Some("0\t\t0 0 0 0 0 0 0 0 0 0 c \n"));

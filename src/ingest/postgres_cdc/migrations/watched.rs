@@ -81,6 +81,13 @@ impl WatchedTable {
         self.oid
     }
 
+    /// Records that a row has moved without its TOASTed values.
+    pub fn mark_incomplete(&mut self) {
+        self.mark(Staleness::Values);
+        self.has_incomplete_rows = true;
+        self.repair.report();
+    }
+
     /// Records that the copies may have rows that the table has not.
     pub fn doubt(&mut self) {
         self.is_in_doubt = true;
@@ -97,7 +104,7 @@ impl WatchedTable {
     pub fn forgo_truncate(&mut self) {
         if self.staleness == Some(Staleness::Rows) && !self.repair.has_consent() {
             self.staleness = Some(Staleness::Values);
-            self.is_in_doubt = true;
+            self.doubt();
             if self.oid == 0 {
                 self.forget_staleness();
             }

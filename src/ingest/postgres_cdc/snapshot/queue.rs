@@ -396,6 +396,13 @@ impl Queue {
             .any(|it| it.renews_copy() && !it.cursor.is_done() && it.table() == *table)
     }
 
+    /// Whether such a snapshot has read all rows, and only waits for their ack.
+    pub fn awaits_last_ack(&self, table: &TableName) -> bool {
+        self.entries
+            .iter()
+            .any(|it| it.renews_copy() && it.cursor.is_done() && it.table() == *table)
+    }
+
     pub fn get(&mut self, id: u64) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }

@@ -244,6 +244,9 @@ impl TableCopies {
             SentRows::Incomplete if snapshots.queue.is_reading(table) => {}
             SentRows::Incomplete | SentRows::Described { .. } => {
                 let before = self.migrations.saved_entry(table);
+                if sent == SentRows::Incomplete && snapshots.queue.awaits_last_ack(table) {
+                    self.migrations.handle_incomplete_after_snapshot(table);
+                }
                 if let Some(oid) = self.migrations.observe(table, sent) {
                     snapshots.truncates.may_be_due = true;
                     snapshots.queue.start_over_after_migration(oid);
