@@ -39,6 +39,18 @@ groups:
             The shard's sources make no progress. Restart the daemon, and report the fault with
             the log.
 
+      - alert: TidegateStateDiskHung
+        expr: |
+          tidegate_state_disk_hung == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The state disk of {{ $labels.instance }} does not answer
+          description: >-
+            The daemon is blocked, and its other metrics are out of date. Check the disk or network
+            volume of state_dir. The daemon continues when it answers.
+
       - alert: TidegateSavesFailing
         expr: |
           increase(tidegate_state_save_failures_total[5m]) > 0

@@ -106,6 +106,19 @@ tests:
         exp_samples:
           - { labels: '{}', value: 1 }
 
+  - name: the state disk hangs
+    interval: 1m
+    input_series:
+      - series: 'tidegate_state_disk_hung{job="tidegate", instance="a"}'
+        values: 0 1 0x2 1x5
+    alert_rule_test:
+      - { eval_time: 1m, alertname: TidegateStateDiskHung, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum(ALERTS{alertname="TidegateStateDiskHung", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{}', value: 1 }
+
   - name: one shard stays stuck
     interval: 1m
     input_series:

@@ -157,7 +157,8 @@ impl Aggregator {
         }
         let info = self.info.clone();
         let group = self.group.clone();
-        Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
+        let shards = shards.into_values().collect();
+        Overview { info, shards, sources, clusters, group, disk_wait: None }
     }
 
     fn forget_absent_feeds(&mut self, now: Millis) {

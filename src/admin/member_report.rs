@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::overview::{Overview, SourceOverview};
+use super::overview::{DiskWait, Overview, SourceOverview};
 use super::report::source_report_with;
 use crate::status::group::GroupStatus;
 use crate::status::member_report::{MemberPart, MemberReport, combine, condition_with};
@@ -45,7 +45,7 @@ const FEED_FIELDS: [&str; 11] = [
 /// The report, and whether every shard turns. `None` until the view shows the group.
 pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, bool)> {
     let group = view.group.as_ref()?;
-    let is_live = view.shards.iter().all(|it| it.is_live(now.mono));
+    let is_live = view.is_live(now.mono);
     let mirrors = view.sources.iter().filter(|source| !source.feeds.is_empty()).count();
     let most_feeds = MIN_FEEDS.max(GROUP_FEEDS / (group.members.len() * mirrors).max(1));
     let parts = view.sources.iter().map(|source| {
@@ -55,18 +55,26 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
             part.lag_as_of = None;
             part.failover_loss = None;
         }
-        if !is_live {
-            part.status["status"] = Status::Degraded.as_str().into();
-            part.status["reason"] = "shard_stuck".into();
-            part.status["detail"] = "a shard does not turn, so its figures are out of date".into();
+        if let Some(DiskWait { state_dir, .. }) = view.hung_disk(now.mono) {
+            let detail = format!("{state_dir} does not answer, so its figures are out of date");
+            mark_out_of_date(&mut part.status, "disk_hung", &detail, "check that member's disk");
+        } else if !is_live {
+            let detail = "a shard does not turn, so its figures are out of date";
             let remedy = "restart that member and report it with the log";
-            part.status["advice"] = remedy.into();
-            part.status["cause"] = "".into();
-            part.status["remedies"] = vec![remedy].into();
+            mark_out_of_date(&mut part.status, "shard_stuck", detail, remedy);
         }
         (source.info.key.to_string(), part)
     });
     Some((MemberReport::new(parts.collect(), now), is_live))
+}
+
+fn mark_out_of_date(status: &mut Value, reason: &str, detail: &str, remedy: &str) {
+    status["status"] = Status::Degraded.as_str().into();
+    status["reason"] = reason.into();
+    status["detail"] = detail.into();
+    status["advice"] = remedy.into();
+    status["cause"] = "".into();
+    status["remedies"] = vec![remedy].into();
 }
 
 /// `None` unless the daemon is a member, and so knows the others.

@@ -209,9 +209,12 @@ impl Exposition {
         let shards: Vec<(String, &ShardView)> =
             self.view.shards.iter().map(|shard| (shard.number.to_string(), shard)).collect();
         let live = shards.iter().map(|(label, shard)| {
-            ([("shard", label.as_str())], u64::from(shard.is_live(self.now.mono)))
+            ([("shard", label.as_str())], u64::from(!self.view.is_stuck(shard, self.now.mono)))
         });
         out.gauge("tidegate_shard_live", "1 while the shard's event loop runs", live)?;
+        let is_hung = u64::from(self.view.hung_disk(self.now.mono).is_some());
+        let help = "1 while the daemon is blocked, because the disk of state_dir does not answer";
+        out.plain_gauge("tidegate_state_disk_hung", help, is_hung)?;
         let peaks = shards
             .iter()
             .map(|(label, shard)| ([("shard", label.as_str())], shard.loop_peak_us as f64 / 1e6));

@@ -203,6 +203,33 @@ pub(crate) struct Overview {
     pub clusters: Vec<ClusterTrafficReport>,
     /// Set with `[coordination]`.
     pub group: Option<Arc<GroupStatus>>,
+    /// Set while a thread of the daemon is blocked by the state disk.
+    pub disk_wait: Option<DiskWait>,
+}
+
+impl Overview {
+    /// Whether the figures of every shard are current.
+    pub fn is_live(&self, now: Millis) -> bool {
+        self.shards.iter().all(|shard| shard.is_live(now))
+    }
+
+    /// The wait for the state disk, if the figures are out of date because of it.
+    pub fn hung_disk(&self, now: Millis) -> Option<&DiskWait> {
+        self.disk_wait.as_ref().filter(|_| !self.is_live(now))
+    }
+
+    /// Whether the figures of `shard` are out of date through its own fault. While the control
+    /// thread waits for the disk, no news arrives even from a shard that is still copying.
+    pub fn is_stuck(&self, shard: &ShardView, now: Millis) -> bool {
+        !shard.is_live(now) && self.disk_wait.is_none()
+    }
+}
+
+/// A call to the state directory that has not returned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DiskWait {
+    pub state_dir: Arc<str>,
+    pub waited: std::time::Duration,
 }
 
 /// The published state of a shard.

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -18,7 +19,7 @@ use super::ledger::{Change, Rates};
 use super::losses::UnacknowledgedLossReport;
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
-use super::overview::{FeedView, Overview, ShardView, SourceOverview};
+use super::overview::{DiskWait, FeedView, Overview, ShardView, SourceOverview};
 use super::routed_report::{RoutedStatusReport, SlotStatusReport};
 use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
@@ -28,7 +29,7 @@ use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::failover::LossReport;
 use crate::status::group::GroupStatus;
 use crate::status::problem::TO_DO;
-use crate::status::reason::{Reason, SHARD_STUCK};
+use crate::status::reason::{DISK_HUNG, Reason, SHARD_STUCK};
 use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
@@ -60,10 +61,18 @@ pub struct Readiness {
 /// Body of `/livez`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Liveness {
-    /// True when no shard is stuck.
+    /// True unless a shard is stuck or the state disk hangs.
     pub live: bool,
     /// The shards whose loop does not advance.
     stuck_shards: Vec<StuckReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hung_disk: Option<HungDiskReport>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct HungDiskReport {
+    state_dir: String,
+    seconds: u64,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -75,6 +84,8 @@ struct DaemonReport {
     uptime_seconds: f64,
     live: bool,
     ready: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hung_disk: Option<HungDiskReport>,
     last_reload: Option<ReloadReport>,
 }
 
@@ -257,9 +268,10 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
             uptime_seconds: now.mono.0 as f64 / 1e3,
             live: liveness(view, now).live,
             ready: readiness(view, now).ready,
+            hung_disk: liveness(view, now).hung_disk,
             last_reload: view.info.reloads.last(),
         },
-        shards: view.shards.iter().map(|shard| shard_report(shard, now)).collect(),
+        shards: view.shards.iter().map(|shard| shard_report(view, shard, now)).collect(),
         sources: view.sources.iter().map(with_group).collect(),
         clusters: view.clusters.clone(),
         group: view.group.clone(),
@@ -268,19 +280,21 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
 
 /// Reports whether every source is running. A stuck shard's last snapshot is not trusted.
 pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
-    let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono)).map(|shard| {
-        let silence = now.mono.since(shard.turned_at);
-        let Reason { code, status, advice } = SHARD_STUCK;
-        let condition = Condition {
-            status,
-            reason: code,
-            detail: format!("shard {} has not turned for {silence:.1?}", shard.number),
-            advice,
-            since: now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0)),
-        };
+    let of_daemon = |Reason { code, status, advice }, detail, silence: Duration| {
+        let since = now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0));
+        let condition = Condition { status, reason: code, detail, advice, since };
         let advice = Advisor::default().advise(advice, &AdviceNames::default());
         let condition = ConditionReport::new(&condition, advice);
         UnreadyReport { source: None, subject: String::new(), condition }
+    };
+    let stuck = view.shards.iter().filter(|shard| view.is_stuck(shard, now.mono)).map(|shard| {
+        let silence = now.mono.since(shard.turned_at);
+        let detail = format!("shard {} has not turned for {silence:.1?}", shard.number);
+        of_daemon(SHARD_STUCK, detail, silence)
+    });
+    let disk = view.hung_disk(now.mono).map(|DiskWait { state_dir, waited }| {
+        let detail = format!("{state_dir} has not answered for {} s", waited.as_secs());
+        of_daemon(DISK_HUNG, detail, *waited)
     });
     let waiting = view.sources.iter().filter(|s| s.condition.status != Status::Running);
     let waiting = waiting.map(|source| UnreadyReport {
@@ -288,27 +302,31 @@ pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
         subject: source.subject.clone(),
         condition: source.into(),
     });
-    let reasons: Vec<UnreadyReport> = stuck.chain(waiting).collect();
+    let reasons: Vec<UnreadyReport> = stuck.chain(disk).chain(waiting).collect();
     Readiness { ready: reasons.is_empty(), reasons }
 }
 
 /// Reports whether every shard's loop advances.
 pub(crate) fn liveness(view: &Overview, now: Now) -> Liveness {
-    let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono));
+    let stuck = view.shards.iter().filter(|shard| view.is_stuck(shard, now.mono));
     let stuck_shards: Vec<StuckReport> = stuck
         .map(|shard| StuckReport {
             shard: shard.number,
             seconds_since_turn: now.mono.since(shard.turned_at).as_secs_f64(),
         })
         .collect();
-    Liveness { live: stuck_shards.is_empty(), stuck_shards }
+    let hung_disk = view.hung_disk(now.mono).map(|wait| HungDiskReport {
+        state_dir: wait.state_dir.to_string(),
+        seconds: wait.waited.as_secs(),
+    });
+    Liveness { live: view.is_live(now.mono), stuck_shards, hung_disk }
 }
 
-fn shard_report(shard: &ShardView, now: Now) -> ShardReport {
+fn shard_report(view: &Overview, shard: &ShardView, now: Now) -> ShardReport {
     let latest = shard.latest.as_ref();
     ShardReport {
         shard: shard.number,
-        live: shard.is_live(now.mono),
+        live: !view.is_stuck(shard, now.mono),
         cpu: latest.and_then(|s| s.cpu),
         io_driver: latest.map(|s| s.io_driver),
         feeds: shard.feeds,

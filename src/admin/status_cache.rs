@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::derive::Aggregator;
 use super::member_report::member_report;
-use super::overview::{DaemonFacts, Overview, wall_clock};
+use super::overview::{DaemonFacts, DiskWait, Overview, wall_clock};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::group::GroupStatus;
 use crate::status::member_report::MemberReport;
@@ -46,7 +46,17 @@ impl StatusCache {
     pub(crate) fn update(&self, shards: Vec<ShardStatus>, findings: Vec<SourceFinding>) {
         let now = self.now();
         let mut state = self.lock();
-        state.view = Arc::new(state.aggregator.derive(now, shards, findings));
+        let disk_wait = state.view.disk_wait.clone();
+        let view = state.aggregator.derive(now, shards, findings);
+        state.view = Arc::new(Overview { disk_wait, ..view });
+    }
+
+    /// Changes the current view too, because the control thread may be the one that waits.
+    pub(crate) fn set_disk_wait(&self, wait: Option<DiskWait>) {
+        let mut state = self.lock();
+        if state.view.disk_wait != wait {
+            Arc::make_mut(&mut state.view).disk_wait = wait;
+        }
     }
 
     /// The next view shows this group.

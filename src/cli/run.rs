@@ -24,6 +24,7 @@ use crate::config::{Config, Listen};
 use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended, StartError};
+use crate::daemon::disk_watch;
 use crate::daemon::observer::Observer;
 use crate::ops::route_mapping;
 use crate::ops::statedir::{self, StateDir, StateDirError};
@@ -115,6 +116,8 @@ fn perform(
     let (orders, commands) = command_channel()?;
     let (requester, requested) = command_channel()?;
     let admin = admin_of(plan, &cache, orders, requester)?;
+    let blocking_calls = disk_watch::start(&plan.daemon.state_dir, cache.clone())
+        .map_err(|error| shortage(StartError::Io(error)))?;
     log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
@@ -126,6 +129,7 @@ fn perform(
         sizing,
         runtimes,
         faults,
+        blocking_calls,
         stop: vec![stop, panicked],
         draining,
         reload: Some(ReloadOptions { signal: reload_signal, observer: observer.clone() }),

@@ -128,6 +128,11 @@ impl Lane {
         !self.has_unsaved_changes && self.positions_being_saved.is_none()
     }
 
+    /// When the save that is running began.
+    pub(crate) fn saving_since(&self) -> Option<Millis> {
+        self.last_save_started_at.filter(|_| self.positions_being_saved.is_some())
+    }
+
     /// When to call [`Lane::start`] next, if a save is pending.
     pub fn due_at(&self) -> Option<Millis> {
         if !self.has_unsaved_changes || self.positions_being_saved.is_some() {

@@ -280,6 +280,6 @@ impl From<&View> for Overview {
         let info = Arc::new((&*view.info).into());
         let shards = view.shards.clone();
         let sources = sources.collect();
-        Overview { info, shards, sources, clusters: Vec::new(), group: None }
+        Overview { info, shards, sources, clusters: Vec::new(), group: None, disk_wait: None }
     }
 }

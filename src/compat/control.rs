@@ -108,6 +108,7 @@ pub fn run(
         sizing: Sizing { cpus, is_pinned: true, buffers: plan.daemon.max_buffered_bytes },
         runtimes,
         faults,
+        blocking_calls: Default::default(),
         stop,
         draining: Default::default(),
         publish,

@@ -1,7 +1,8 @@
 //! Compares the nodes of each cluster that has several, and tells the shards and the provisioners.
 //!
 //! A cluster's task starts only when a connection that exists anyway has shown several nodes, so a
-//! single server pays nothing. All sources of the cluster share the task.
+//! single server pays nothing. All sources of the cluster share the task. They also share the
+//! news that a cluster answers again after an outage.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,8 @@ const DESTINATION_SLOWDOWN: u32 = 15;
 pub(super) struct Clusters {
     watches: RefCell<BTreeMap<Arc<str>, Rc<ClusterWatch>>>,
     running_tasks: Cell<usize>,
+    /// The clusters, of any size, that were reached after an outage since [`retry_reached`] ran.
+    reached: RefCell<BTreeSet<Arc<str>>>,
 }
 
 struct ClusterWatch {
@@ -51,6 +54,11 @@ impl Clusters {
                 is_ending: Cell::new(false),
             })
         });
+    }
+
+    /// Records that a connection has reached a cluster after an outage.
+    pub fn handle_reached(&self, cluster: Arc<str>) {
+        self.reached.borrow_mut().insert(cluster);
     }
 
     /// The latest view, unless the cluster is a single server as far as is known.
@@ -95,6 +103,16 @@ pub(super) fn start_tasks(control: &Rc<Control>) {
     for (key, watch) in control.clusters.watches.borrow().iter() {
         if !control.is_draining() && !watch.has_task.replace(true) {
             monoio::spawn(run(control.clone(), key.clone(), watch.clone()));
+        }
+    }
+}
+
+/// Has every source try the clusters that were reached again, instead of waiting out its back-off.
+pub(super) fn retry_reached(control: &Control) {
+    for cluster in control.clusters.reached.take() {
+        control.broadcast(|| Input::ClusterReached(cluster.clone()));
+        for mirror in control.mirrors.borrow().iter() {
+            mirror.update(|it| it.handle_cluster_reached(control.clock.now(), &cluster));
         }
     }
 }

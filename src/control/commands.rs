@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ impl AdminCommands {
                     "source {key:?} was cut over and is stopped for good; to copy in the opposite \
                      direction, run `tidegate failback`; to copy again as before, delete {} \
                      and run `tidegate resume`",
-                    markers(control).cutover_marker(&key).display()
+                    markers(control, control.state_dir.path()).cutover_marker(&key).display()
                 ))));
             }
             Action::Resume => self.set_paused(control, key, false, reply),
@@ -145,7 +146,8 @@ impl AdminCommands {
             tracing::info!(%source, "cut over before this start");
             return self.apply_pause(control, source, true, Some(condition));
         }
-        let pauses = markers(control);
+        let dir = control.state_dir.access();
+        let pauses = markers(control, &dir);
         let is_paused = pauses.is_paused(source);
         let is_paused =
             is_paused.map_err(|why| format!("{}: {why}", pauses.marker(source).display()));
@@ -223,11 +225,11 @@ impl AdminCommands {
 
     fn mark_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
         // A forced cutover adds its stranded messages to the file before it sends this command.
-        control.local_ledgers.load(control.state_dir.path(), key);
+        control.local_ledgers.load(&control.state_dir.access(), key);
         // A pause is safe whatever the list says.
         hold_topics(control, key)
             .or_else(|why| paused.then_some(()).ok_or(Refused::Failed(why)))?;
-        markers(control).set_paused(key, paused).map_err(|error| {
+        markers(control, &control.state_dir.access()).set_paused(key, paused).map_err(|error| {
             Refused::Failed(format!("the change cannot be saved in state_dir: {error}"))
         })?;
         self.apply_pause(control, key, paused, cut_over(control, key).filter(|_| paused));
@@ -372,18 +374,21 @@ fn loss_while_paused(control: &Control, key: &SourceKey) -> String {
 /// Applies the list of the topics that were cut over to a mirror that runs alone.
 fn hold_topics(control: &Control, key: &str) -> Result<(), String> {
     let Some(mirror) = control.mirror(key) else { return Ok(()) };
-    held_topics::read(control.state_dir.path(), key).map(|held| mirror.hold_topics(control, held))
+    held_topics::read(&control.state_dir.access(), key)
+        .map(|held| mirror.hold_topics(control, held))
 }
 
-fn markers(control: &Control) -> Pauses<'_> {
-    Pauses::new(control.state_dir.path(), &control.faults)
+fn markers<'a>(control: &'a Control, dir: &'a Path) -> Pauses<'a> {
+    Pauses::new(dir, &control.faults)
 }
 
 /// The condition of a source that has a cutover marker. If the directory cannot be read, the pause
 /// marker beside it holds the source.
 fn cut_over(control: &Control, key: &str) -> Option<Condition> {
-    let detail = || format!("{} exists", markers(control).cutover_marker(key).display());
-    let is_cut_over = markers(control).is_cut_over(key).unwrap_or(false);
+    let dir = control.state_dir.access();
+    let markers = markers(control, &dir);
+    let detail = || format!("{} exists", markers.cutover_marker(key).display());
+    let is_cut_over = markers.is_cut_over(key).unwrap_or(false);
     is_cut_over.then(|| condition(reason::CUT_OVER, detail(), control.clock.now()))
 }
 

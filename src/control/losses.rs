@@ -155,7 +155,7 @@ impl Control {
     /// Brings the files up to date. A member copies the ledgers of its group, so that they outlast
     /// the loss of etcd's data. The empty ledger of a new header does not replace such a copy.
     pub(super) fn save_ledgers(&self) {
-        let dir = self.state_dir.path();
+        let dir = &self.state_dir.access();
         let shared = self.group.iter().flat_map(|group| group.stored_ledgers());
         for (source, ledger) in shared.filter(|(_, ledger)| !ledger.is_unused()) {
             self.local_ledgers.with(dir, &source, |local| {
@@ -169,7 +169,7 @@ impl Control {
     }
 
     pub(super) fn handle_loss(&self, source: &SourceKey, change: LedgerChange) {
-        let dir = self.state_dir.path();
+        let dir = &self.state_dir.access();
         match self.group_of(source) {
             Some(group) => group.change_ledger(source, change),
             None => self.local_ledgers.with(dir, source, |local| {
@@ -207,7 +207,7 @@ impl Control {
         if let Some(group) = self.group_of(&save.source) {
             return group.handle_save(shard, save);
         }
-        let dir = self.state_dir.path();
+        let dir = &self.state_dir.access();
         let source = &save.source;
         let result = self.local_ledgers.with(dir, source, |local| local.save(dir, source));
         self.shards.send(shard, ShardCommand::Shared(save, result));
@@ -242,7 +242,7 @@ impl Control {
         change: LedgerChange,
     ) -> Result<(), Refused> {
         let Some(group) = self.group_of(source) else {
-            let dir = self.state_dir.path();
+            let dir = &self.state_dir.access();
             return self.local_ledgers.with(dir, source, |local| {
                 let mut changed = LocalLedger { is_unsaved: true, ..local.clone() };
                 changed.ledger.apply(&change);

@@ -3,13 +3,13 @@
 //! ```text
 //! stop signal ────┐                         ┌─▶ shard commands: AddFeed, AddRouted, Drain, …
 //! shard messages ─┼─▶ control thread ───────┤
-//! admin commands ─┘   (epoll, never blocks) └─▶ published snapshots and findings
+//! admin commands ─┘   (epoll)               └─▶ published snapshots and findings
 //! ```
 //! Each mirror has a task that runs its provisioner ([`provision::task`]); a routed source is
 //! opened once and handed to its shard. [`reload`] replaces sources, and retries those that could
 //! not start. A stop drains all shards for at most `drain_timeout`, then waits at most
 //! [`STOP_TIMEOUT`] for their threads. A failed shard stops the daemon in the same way, because it
-//! means that an invariant is broken.
+//! means that an invariant is broken. The thread blocks only on small files in the state directory.
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
@@ -81,7 +81,7 @@ use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::clock::Clock;
-use crate::shard::driver::files::{FileFaults, StateDir};
+use crate::shard::driver::files::{BlockingCalls, FileFaults, StateDir};
 use crate::shard::driver::in_process::MakeBroker;
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -113,6 +113,8 @@ pub(crate) struct ControlOptions {
     pub runtimes: Runtimes,
     /// Injected file errors, none in production.
     pub faults: FileFaults,
+    /// Where the threads record their blocking calls to the state directory.
+    pub blocking_calls: Arc<BlockingCalls>,
     /// Any of these requests an orderly stop.
     pub stop: Vec<StopWaker>,
     /// Set when a stop begins, for `publish` to read.
@@ -193,7 +195,8 @@ pub(crate) fn run(
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
         let resolver = ResolverThread::for_clusters(&config.access)?;
-        let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
+        let calls = options.blocking_calls.clone();
+        let state_dir = Arc::new(StateDir::watched(config.daemon.state_dir.clone(), calls));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::shared();
         let observer = (options.publish_group, options.make_report);
@@ -261,7 +264,7 @@ fn hear_shards(control: Rc<Control>, inbox: Inbox<(u16, ShardMessage)>, signal: 
 }
 
 fn remove_spills(dir: &StateDir) {
-    if let Err(error) = spills::remove_all(dir.path()) {
+    if let Err(error) = spills::remove_all(&dir.access()) {
         tracing::warn!(%error, "spill files of an earlier run cannot be removed");
     }
 }
@@ -334,6 +337,7 @@ impl Control {
         let mut late: Option<Vec<u16>> = None;
         loop {
             clusters::start_tasks(self);
+            clusters::retry_reached(self);
             let has_backlog = self.shards.flush();
             self.resolver.traffic().drain_into(&mut self.traffic.borrow_mut());
             let now = Instant::now();
@@ -472,6 +476,7 @@ impl Control {
             ShardMessage::CompareStarts { cluster, topic, partition } => {
                 return self.clusters.compare_starts(&cluster, topic, partition);
             }
+            ShardMessage::ClusterReached(cluster) => self.clusters.handle_reached(cluster),
             ShardMessage::Proven(source, proofs) => {
                 return topic_watch::share_proofs(self, &source, proofs);
             }

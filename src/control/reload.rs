@@ -212,8 +212,8 @@ impl Reloader {
 
     /// Starts the waiting sources that have their mapping and their listener by now.
     async fn retry(&mut self) -> Option<()> {
-        let dir = &self.config.daemon.state_dir;
-        let due = self.waiting.iter().filter(|source| !source_lock::is_held(dir, source));
+        let dir = &self.control.state_dir;
+        let due = self.waiting.iter().filter(|source| !source_lock::is_held(&dir.access(), source));
         let due: BTreeSet<SourceKey> = due.cloned().collect();
         if due.is_empty() {
             return Some(());

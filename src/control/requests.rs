@@ -34,7 +34,7 @@ impl Requests {
     /// Queues the command of an operator, or refuses it.
     pub fn handle_reopen(&self, control: &Control, command: ReopenCommand) {
         let key = &command.source;
-        let dir = control.state_dir.path();
+        let dir = &control.state_dir.access();
         let conflict = |why: &str| Refused::Conflict(format!("source {key:?} {why}"));
         let refusal = if self.reopens.borrow().len() >= MAX_WAITING {
             Refused::Conflict("too many commands are pending".into())

@@ -59,7 +59,7 @@ impl SourceStartInputs {
             let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), options, place));
             control.mirrors.borrow_mut().push(source.clone());
             control.commands.restore_pause(control, &plan.key);
-            control.local_ledgers.load(control.state_dir.path(), &plan.key);
+            control.local_ledgers.load(&control.state_dir.access(), &plan.key);
             if let Err(failure) = self.start_mirror(control, &source) {
                 source.set_findings(vec![finding(control, &plan.key, failure)]);
             }
@@ -77,7 +77,7 @@ impl SourceStartInputs {
                 continue;
             }
             control.commands.restore_pause(control, key);
-            control.local_ledgers.load(control.state_dir.path(), key);
+            control.local_ledgers.load(&control.state_dir.access(), key);
             let feed = self.start_routed(control, plan, shard, workers);
             let feed = feed.map_err(|failure| finding(control, key, failure));
             control
@@ -141,7 +141,8 @@ impl SourceStartInputs {
             return Err((reason::STATE_LOCKED, format!("a command holds {}", file.display())));
         }
         self.check(source, unreadable)?;
-        marker::refuse(control.state_dir.path(), source).map_err(|why| (reason::STATE_SHARED, why))
+        marker::refuse(&control.state_dir.access(), source)
+            .map_err(|why| (reason::STATE_SHARED, why))
     }
 
     fn check(&self, source: &str, unreadable: Reason) -> Result<(), StartFailure> {

@@ -76,7 +76,10 @@ impl Notifier {
     /// reachable.
     pub fn update(&mut self, view: &Overview, now: Now, is_stopping: bool) {
         let stuck = view.shards.iter().find(|it| !it.is_live(now.mono)).map(|it| it.number);
-        let status = status_line(view, stuck);
+        let status = match view.hung_disk(now.mono) {
+            Some(wait) => format!("the disk of {} does not answer", wait.state_dir),
+            None => status_line(view, stuck),
+        };
         let is_ready = view.shards.iter().all(|shard| shard.latest.is_some());
         self.report(
             ProcessHealth { status, is_ready, is_live: stuck.is_none(), is_stopping },

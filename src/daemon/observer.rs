@@ -85,7 +85,7 @@ impl Observer {
     fn publish_webhook_readiness(&self) {
         let view = self.cache.overview();
         let now = self.cache.now().mono;
-        let is_serving = !self.draining.get() && view.shards.iter().all(|shard| shard.is_live(now));
+        let is_serving = !self.draining.get() && view.is_live(now);
         for source in &view.sources {
             if let Some(requests) = view.info.requests.get(&source.info.key) {
                 requests.set_ready(is_serving && takes_webhooks(&source.condition));

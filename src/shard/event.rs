@@ -101,6 +101,9 @@ pub(crate) enum Input {
     Idle(SourceKey, IdleEvent),
     /// The new view of the cluster with this key. `None` withdraws the view.
     ClusterView(Arc<str>, Option<Box<ClusterView>>),
+    /// A connection has reached this cluster after an outage, so the others need not wait for the
+    /// end of their back-off.
+    ClusterReached(Arc<str>),
     /// How many bytes this shard may now have in flight to or from one cluster.
     Grant(Box<(PathKey, Grant)>),
     /// An operator has paused or resumed a source. At start-up, a pause precedes the feeds.

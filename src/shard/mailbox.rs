@@ -81,6 +81,9 @@ pub(crate) enum ShardMessage {
     OversizePermitReleased { feed: FeedId },
     /// A feed's node lacks the first messages of this partition, and no majority confirms that.
     CompareStarts { cluster: Arc<str>, topic: TopicName, partition: u32 },
+    /// A connection whose dials had failed has logged in at this cluster. The control thread passes
+    /// the news on with [`Input::ClusterReached`].
+    ClusterReached(Arc<str>),
     /// A line for the log. It is a warning if `unusual` is set.
     Note { source: SourceKey, unusual: bool, text: String },
     /// The result of an operator's command: of [`Input::Abandon`] or of [`Input::Snapshot`].

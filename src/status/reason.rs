@@ -174,6 +174,10 @@ reasons! {
     SHARD_STUCK = Error "shard_stuck",
         "a thread of the daemon is stuck" =>
         "<restart-daemon> and report the stuck shard with the log";
+    /// In `/readyz` only: the disk of `state_dir` does not answer, and blocks the daemon.
+    DISK_HUNG = Error "disk_hung",
+        "the disk of state_dir does not answer" =>
+        "check that disk or network volume; the daemon continues when it answers";
     /// An orderly stop is in progress.
     DRAINING = Stopping "draining";
     /// An orderly stop has finished.

@@ -277,6 +277,11 @@ impl Daemon {
                     task.compare_starts(topic, partition);
                 }
             }
+            Output::ToControl(ShardMessage::ClusterReached(cluster)) => {
+                for shard in &self.shards {
+                    shard.push(world, Input::ClusterReached(cluster.clone()));
+                }
+            }
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {
                 let again = shard.remover.reload(removed, number, world).into_iter();

@@ -41,10 +41,10 @@ function snapshotProgress(capture) {
     eta_seconds !== null && `, about ${duration(eta_seconds)} left`];
 }
 
-export function daemon({ version, uptime_seconds, live, ready }) {
+export function daemon({ version, uptime_seconds, live, ready, hung_disk }) {
   const health = ready ? badge("good", "Ready") : badge("warn", "Not ready");
   return [
-    live ? health : badge("bad", "A shard is stuck"),
+    live ? health : badge("bad", hung_disk ? "The state disk does not answer" : "A shard is stuck"),
     muted(`version ${version}, up ${duration(uptime_seconds)}`),
   ];
 }

@@ -111,7 +111,7 @@ impl Tracker {
         unit: Unit,
     ) -> CatchUpProgress {
         let lag = Lag::of(report, source);
-        let is_stuck = report.stuck_shards().next().is_some();
+        let is_stuck = !report.is_live();
         let runs = source.condition.is(Status::Running) && !is_stuck;
         let feeds = (source.feeds.len(), source.units);
         let since = self.steady.filter(|it| it.1 == feeds).map_or(now, |it| it.0);
@@ -131,6 +131,7 @@ impl Tracker {
         let falls_by = lag.known().and_then(|amount| self.net_rate(now, amount));
         let outlook = match (lag.known(), falls_by) {
             _ if is_caught_up => "caught up".to_owned(),
+            _ if report.daemon.hung_disk.is_some() => "the state disk does not answer".to_owned(),
             _ if is_stuck => "a shard is stuck; restart the daemon".to_owned(),
             _ if !runs => source.condition.to_string(),
             _ if snapshots.is_some() => snapshots.map(Snapshots::summary).unwrap_or_default(),

@@ -95,6 +95,15 @@ pub(super) struct Daemon {
     pub now: Text,
     /// Its strings are made safe where they are shown.
     pub last_reload: Option<crate::status::reload::ReloadReport>,
+    #[serde(default)]
+    pub hung_disk: Option<HungDisk>,
+}
+
+/// The state disk has blocked the daemon, so all figures are out of date.
+#[derive(Debug, Deserialize)]
+pub(super) struct HungDisk {
+    pub state_dir: Text,
+    pub seconds: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -432,6 +441,11 @@ impl Report {
     /// The shards whose figures are out of date, because their loop does not advance.
     pub fn stuck_shards(&self) -> impl Iterator<Item = &Shard> {
         self.shards.iter().filter(|shard| !shard.live)
+    }
+
+    /// Whether the figures are current, because no shard is stuck and the state disk answers.
+    pub fn is_live(&self) -> bool {
+        self.stuck_shards().next().is_none() && self.daemon.hung_disk.is_none()
     }
 
     /// The time since a timestamp of this report, by the daemon's clock.

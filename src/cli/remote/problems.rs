@@ -47,9 +47,20 @@ struct Affected<'r> {
     count: usize,
 }
 
-/// The stuck shards, whose sources show out-of-date figures.
-pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = ShownProblem> {
-    report.stuck_shards().map(|shard| ShownProblem {
+/// A hung state disk and the stuck shards, which leave the sources with out-of-date figures.
+pub(super) fn daemon_problems(report: &Report) -> impl Iterator<Item = ShownProblem> {
+    let disk = report.daemon.hung_disk.iter().map(|disk| ShownProblem {
+        title: "state_dir: Error (disk_hung)".to_owned(),
+        seen: format!(
+            "the disk of {} has not answered for {} s, so the figures above are out of date",
+            disk.state_dir, disk.seconds
+        ),
+        remedies: vec![
+            "check that disk or network volume; the daemon continues when it answers".to_owned(),
+        ],
+        ..ShownProblem::default()
+    });
+    disk.chain(report.stuck_shards().map(|shard| ShownProblem {
         title: format!("shard {}: Error (shard_stuck)", shard.shard),
         seen: format!(
             "its event loop has not run for {:.0} s, so the figures of its sources are out of date",
@@ -57,7 +68,7 @@ pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = ShownProbl
         ),
         remedies: vec!["restart the daemon and report the stuck shard with the log".to_owned()],
         ..ShownProblem::default()
-    })
+    }))
 }
 
 /// The problems of several sources. Those that cannot reach the same server share one.

@@ -74,10 +74,10 @@ pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
     Ok(if has_caught_up { Exit::Ok } else { exit(&status, sources) })
 }
 
-/// A stuck shard keeps showing the state that its sources had.
+/// A daemon that is not live keeps showing the state that its sources had.
 fn exit(status: &Report, sources: &[Source]) -> Exit {
     let all_run = sources.iter().all(Source::is_healthy);
-    if all_run && status.stuck_shards().next().is_none() { Exit::Ok } else { Exit::Findings }
+    if all_run && status.is_live() { Exit::Ok } else { Exit::Findings }
 }
 
 /// The body of `/status` with the selected sources, and with the fields that we do not know.
@@ -116,7 +116,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
     blocks.extend(nodes::blocks(status));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
-    let problems = problems::shard_problems(status).chain(problems::of_all(status, sources));
+    let problems = problems::daemon_problems(status).chain(problems::of_all(status, sources));
     blocks.extend(problems.map(|problem| problem.text()));
     blocks.extend(sources.iter().filter_map(|source| {
         let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;

@@ -9,7 +9,7 @@ use super::gaps;
 use super::lag::{Lag, Unit};
 use super::model::{Backlog, Destination, Feed, Report, Source, Units};
 use super::problems::is_standby;
-pub(super) use super::problems::{outcomes, problems, shard_problems};
+pub(super) use super::problems::{daemon_problems, outcomes, problems};
 use crate::status::Status;
 
 pub(super) struct TextTable {

@@ -177,7 +177,8 @@ impl CountingTask {
 
     /// Reads the file again if a command has replaced it.
     fn read_progress(&mut self) -> Result<(), String> {
-        let file = ProgressFile::new(self.control.state_dir.path(), &self.watch.source);
+        let dir = self.control.state_dir.access();
+        let file = ProgressFile::new(&dir, &self.watch.source);
         let stamp = file.stamp();
         if stamp != self.file_stamp {
             self.counter.set_progress(file.read()?);

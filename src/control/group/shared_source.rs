@@ -119,7 +119,7 @@ impl SharedSource {
         files: &StateFiles,
         (digest, home): (String, &str),
     ) -> Result<Offer, String> {
-        let dir = control.state_dir.path();
+        let dir = &control.state_dir.access();
         let key = &self.key;
         let unreadable = |error| format!("{} cannot be read: {error}", dir.display());
         let local = if marker::exists(dir, key).map_err(unreadable)? {
@@ -196,7 +196,7 @@ impl SharedSource {
 
     /// Keeps the group's direction where a reload and the commands on this machine look for it.
     fn save_direction(&self, control: &Control, wanted: &Direction) -> std::io::Result<()> {
-        let dir = control.state_dir.path();
+        let dir = &control.state_dir.access();
         let markers = Pauses::new(dir, &control.faults);
         let has_it =
             |file: &Path| direction::read(file).is_ok_and(|it| it.as_ref() == Some(wanted));
@@ -210,7 +210,7 @@ impl SharedSource {
 
     fn mark(&mut self, control: &Control, is_superseded: bool) -> std::io::Result<()> {
         let Some(files) = &self.own_files else { return Ok(()) };
-        let dir = control.state_dir.path();
+        let dir = &control.state_dir.access();
         for file in files.iter().filter(|_| is_superseded) {
             let aside = set_aside(file.as_ref(), wall().0)?;
             tracing::warn!(

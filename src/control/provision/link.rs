@@ -23,6 +23,7 @@ pub(super) struct ClusterReachability {
     pub several: Option<bool>,
     /// Why the cluster cannot be reached.
     pub condition: Option<Condition>,
+    has_outage_ended: bool,
 }
 
 impl ClusterReachability {
@@ -39,6 +40,7 @@ impl ClusterReachability {
             retry_at: Millis(0),
             several: None,
             condition: None,
+            has_outage_ended: false,
         }
     }
 
@@ -50,7 +52,19 @@ impl ClusterReachability {
     /// A request has reached the cluster.
     pub fn handle_contact(&mut self) {
         self.backoff.reset();
-        self.condition = None;
+        self.has_outage_ended |= self.condition.take().is_some();
+    }
+
+    /// The cluster's key, once after each outage that a request has ended.
+    pub fn take_ended_outage(&mut self) -> Option<Arc<str>> {
+        std::mem::take(&mut self.has_outage_ended).then(|| self.cluster.key.clone())
+    }
+
+    /// Ends the back-off if another connection has reached this cluster.
+    pub fn handle_cluster_reached(&mut self, now: Now, cluster: &str) {
+        if *self.cluster.key == *cluster {
+            self.retry_at = self.retry_at.min(now.mono);
+        }
     }
 
     pub fn handle_unreachable(&mut self, now: Now, error: &ConnFailure, rng: &mut fastrand::Rng) {

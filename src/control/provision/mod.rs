@@ -25,6 +25,7 @@ mod link;
 mod listed;
 mod loop_guard;
 pub(crate) mod mark;
+mod notice_log;
 mod option_sync;
 pub mod options;
 mod output;
@@ -525,6 +526,20 @@ impl Provisioner {
             topic.set_held(now.mono, is_held(name), self.in_flight.has(topic));
         }
         [&mut self.unseen, &mut self.fresh].into_iter().for_each(|it| it.retain(|it| !is_held(it)));
+    }
+
+    /// The clusters that a request has reached after an outage, since the previous call.
+    pub(crate) fn take_reached_clusters(&mut self) -> impl Iterator<Item = Arc<str>> {
+        self.rounds.links.iter_mut().filter_map(|link| link.take_ended_outage())
+    }
+
+    /// Tries a cluster at once, because another connection has reached it after an outage.
+    pub(crate) fn handle_cluster_reached(&mut self, now: Now, cluster: &str) {
+        self.rounds.links.iter_mut().for_each(|link| link.handle_cluster_reached(now, cluster));
+        let failing = self.discovery.as_mut().filter(|discovery| discovery.failure().is_some());
+        if let Some(discovery) = failing.filter(|_| *self.plan.from.key == *cluster) {
+            discovery.hurry(now);
+        }
     }
 
     /// Restarts the source, including the topics that have failed.

@@ -16,8 +16,9 @@ use futures_util::future::{self, Either};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
+use super::notice_log::log_notice;
 use super::watched::WatchedReplies;
-use super::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
+use super::{NewFeed, NextCall, Output, Provisioner, Sharing, Side};
 use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
@@ -553,7 +554,7 @@ impl MirrorTask {
         }
         let Some(state) = machine.records().unsaved() else { return };
         let mut problem = self.save_problem.borrow_mut();
-        match control_file::write(control.state_dir.path(), &self.plan.key, state) {
+        match control_file::write(&control.state_dir.access(), &self.plan.key, state) {
             Ok(()) => {
                 machine.records().handle_saved();
                 *problem = None;
@@ -802,6 +803,10 @@ fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, 
     for loss in machine.take_losses(control.clock.now()) {
         control.handle_loss(&source.plan.key, LedgerChange::Record(loss));
     }
+    for cluster in machine.take_reached_clusters() {
+        control.clusters.handle_reached(cluster);
+        control.wake.notify();
+    }
     let outputs = machine.take_outputs();
     // Other changes of the findings appear with the next regular publication.
     if !outputs.is_empty() {
@@ -831,15 +836,6 @@ fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, 
     source.follow_claims(control, machine);
 }
 
-fn log_notice(source: &str, notice: Notice) {
-    // Users select log lines by their target, so it does not follow the module's name.
-    const LOG_TARGET: &str = "tidegate::control::provisioning";
-    match notice {
-        Notice::Done(text) => tracing::info!(target: LOG_TARGET, source, "{text}"),
-        Notice::Unusual(text) => tracing::warn!(target: LOG_TARGET, source, "{text}"),
-    }
-}
-
 /// Writes the file of moved feeds, retrying until it is durable. Returns false if the source ends
 /// first.
 async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState) -> bool {
@@ -858,41 +854,4 @@ async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState
         source.ending.wait(backoff.failed(&mut rng)).await;
     }
     false
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::Write;
-    use std::sync::Mutex;
-
-    use super::*;
-
-    #[derive(Clone, Default)]
-    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
-
-    impl Write for CapturedLog {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
-    #[test]
-    fn a_creation_is_logged_as_information_and_a_difference_as_a_warning() {
-        let writer = CapturedLog::default();
-        let into = writer.clone();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).without_time();
-        let subscriber = subscriber.with_writer(move || into.clone()).finish();
-        tracing::subscriber::with_default(subscriber, || {
-            log_notice("orders", Notice::Done("created".into()));
-            log_notice("orders", Notice::Unusual("left out".into()));
-        });
-        let text = String::from_utf8(writer.0.lock().unwrap().clone()).unwrap();
-        let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
-        assert!(lines[0].starts_with("INFO") && lines[0].contains("created"), "{text}");
-        assert!(lines[1].starts_with("WARN") && lines[1].contains("left out"), "{text}");
-        assert!(text.contains("source=\"orders\""), "{text}");
-    }
 }

@@ -9,22 +9,27 @@
 
 #![allow(clippy::disallowed_methods, reason = "the driver's files live here")]
 
+mod blocking;
 mod faults;
 mod lock;
 mod owner;
 
 use std::fs;
+use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use monoio::buf::IoBuf;
 use monoio::fs::{File, OpenOptions};
 use rkyv::util::AlignedVec;
 
+pub(crate) use self::blocking::{BlockingCalls, DirAccess};
 use self::faults::InjectedFault;
 pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
@@ -49,13 +54,23 @@ pub struct StateDir {
     path: PathBuf,
     direct: AtomicBool,
     owner: Option<DirOwner>,
+    blocking_calls: Arc<BlockingCalls>,
 }
 
 impl StateDir {
     /// Refers to the directory at `path`. The first save finds out whether it supports `O_DIRECT`.
     pub fn new(path: impl Into<PathBuf>) -> StateDir {
-        let path = path.into();
-        StateDir { owner: DirOwner::of(&path), path, direct: AtomicBool::new(true) }
+        StateDir::watched(path.into(), Arc::default())
+    }
+
+    /// Like [`StateDir::new`], and records the calls that block in `blocking_calls`.
+    pub(crate) fn watched(path: PathBuf, blocking_calls: Arc<BlockingCalls>) -> StateDir {
+        StateDir { owner: DirOwner::of(&path), path, direct: AtomicBool::new(true), blocking_calls }
+    }
+
+    /// The directory's path for blocking calls, so that status can name a disk that hangs.
+    pub(crate) fn access(&self) -> DirAccess<'_> {
+        self.blocking_calls.begin(&self.path)
     }
 
     /// The directory's path.
@@ -86,7 +101,21 @@ impl StateDir {
 
 /// Performs one save to completion. It needs a monoio runtime, with timers if `faults` has pauses.
 /// Do not drop the future early, because completed operations are not undone.
-pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result<(), SaveError> {
+pub async fn save(dir: &StateDir, save: Save, faults: &FileFaults) -> Result<(), SaveError> {
+    let mut steps = pin!(perform_save(dir, save, faults));
+    // A thread can block only while it polls the steps, as each of them does with epoll.
+    poll_fn(|context| {
+        let _access = dir.access();
+        steps.as_mut().poll(context)
+    })
+    .await
+}
+
+async fn perform_save(
+    dir: &StateDir,
+    mut save: Save,
+    faults: &FileFaults,
+) -> Result<(), SaveError> {
     let mut open =
         TempStateFile { file: None, bytes_to_write: Some(AlignedFileBytes::copy_of(save.image())) };
     loop {

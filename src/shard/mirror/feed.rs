@@ -10,6 +10,7 @@
 //! Every way back to copying leads through resume, which reads the destination before any send.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
 
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
@@ -716,6 +717,10 @@ impl Feed {
                 if is_up { reason::UPSTREAM_UNREACHABLE } else { reason::DESTINATION_UNREACHABLE };
             self.parts.set_status(ctx, cause.status_reason(silent), cause.to_string());
         }
+    }
+
+    pub(crate) fn degraded_after(&self) -> Duration {
+        self.parts.config.plan.degraded_after
     }
 
     pub fn handle_event(&mut self, event: MirrorEvent) {

@@ -117,6 +117,8 @@ pub struct Slot {
     node: Option<Arc<str>>,
     state: SlotState,
     backoff: Backoff,
+    /// Whether a dial has failed since the slot was last up.
+    pub(super) has_failed_dial: bool,
     /// Feeds that use this slot.
     pub feeds: Vec<FeedId>,
     /// Feeds that send queries here but are assigned to another slot.
@@ -647,6 +649,7 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         slot.is_near = is_near;
         slot.state = SlotState::Up { proven: false };
+        slot.has_failed_dial = false;
         slot.set_down_cause(None);
         slot.place = Some(place);
         slot.roster = RosterState::Unasked;
@@ -665,6 +668,7 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         let closed_by_us = !cause.is_unintended_close();
         let has_dial_failed = !closed_by_us && matches!(slot.state, SlotState::Dialling);
+        slot.has_failed_dial |= has_dial_failed;
         if let Some(node) = slot.node.as_ref().filter(|_| has_dial_failed) {
             self.clusters.write_hints(&slot.cluster.key).handle_failed_dial(now, node);
         }
@@ -676,6 +680,15 @@ impl Conns {
         slot.state = SlotState::Down { dial_at: now + wait };
         slot.set_down_cause((!closed_by_us).then_some(cause));
         slot.in_read_pool_until = None;
+    }
+
+    /// Makes the slots that are down dial at once, because their cluster answers again.
+    pub(super) fn end_backoffs(&mut self, cluster: &str) {
+        for slot in self.slots.iter_mut().filter(|slot| *slot.cluster.key == *cluster) {
+            if matches!(slot.state, SlotState::Down { .. }) {
+                slot.state = SlotState::Down { dial_at: Millis(0) };
+            }
+        }
     }
 
     /// Records that a request has succeeded on the connection, which resets its back-off.
@@ -786,6 +799,7 @@ impl Slot {
             node: options.node.cloned(),
             state: SlotState::Down { dial_at: Millis(0) },
             backoff,
+            has_failed_dial: false,
             feeds: Vec::new(),
             visitors: Vec::new(),
             in_read_pool_until: None,

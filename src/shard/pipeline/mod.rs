@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use self::budget::Budget;
 use self::clusters::KnownClusters;
-use self::conns::Conns;
+use self::conns::{Conns, Slot};
 use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
 use self::leaving::PendingRemovals;
 use self::lookups::SharedTopicLookup;
@@ -64,6 +64,7 @@ use crate::shard::mirror::idling::watch::{IdleMonitorCtx, IdleTopicMonitors, res
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
 use crate::shard::snapshot::{CopyVerdict, LagTimes};
+use crate::status::Status;
 use crate::status::bottleneck::Bottleneck;
 use crate::time::{Millis, Now};
 
@@ -184,7 +185,10 @@ impl Pipeline {
             let mut status = feed.report().snapshot(now, &self.conns);
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
-                status.condition = source.status_condition(status.condition, now);
+                let stalled = source.stalled_save(now, feed.degraded_after());
+                let stalled = stalled.filter(|_| status.condition.status != Status::Error);
+                let own = stalled.unwrap_or(status.condition);
+                status.condition = source.status_condition(own, now);
             }
             Some(status)
         };
@@ -313,6 +317,7 @@ impl Pipeline {
             Input::ClusterView(cluster, view) => {
                 self.handle_view(now, &cluster, view.map(|it| *it), out)
             }
+            Input::ClusterReached(cluster) => self.conns.end_backoffs(&cluster),
             Input::Grant(grant) => self.conns.paced_paths.handle_grant(&grant.0, grant.1),
             Input::Pause { source, paused } => self.set_paused(source, paused),
             Input::Restart { source } => self.restart_source(now, &source, out),
@@ -381,6 +386,10 @@ impl Pipeline {
     }
 
     fn handle_conn_up(&mut self, conn: ConnId, place: Place, out: &mut Vec<Output>) {
+        let Slot { cluster, has_failed_dial, .. } = self.conns.slot(conn);
+        if *has_failed_dial {
+            out.push(Output::ToControl(ShardMessage::ClusterReached(cluster.key.clone())));
+        }
         self.conns.up(conn, place);
         self.conns.close_if_unwanted(conn, out);
         let slot = self.conns.slot(conn);

@@ -10,6 +10,7 @@ use crate::fanout::admission::Reason as Refusal;
 use crate::fanout::producer::{DeliveryObstacle, Producer};
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnFailure;
+use crate::shard::pipeline::source::describe_stalled_save;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
@@ -69,8 +70,7 @@ impl RoutedHealth<'_> {
 
     fn detect_save_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         let since = self.barrier.saving_since()?;
-        let seconds = self.elapsed_if_degraded(since, now)?.as_secs();
-        let detail = format!("waiting for state_dir: a save has not finished in {seconds} s");
+        let detail = describe_stalled_save(self.elapsed_if_degraded(since, now)?);
         Some((since, reason::STALLED, detail))
     }
 

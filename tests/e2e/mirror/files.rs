@@ -236,6 +236,66 @@ fn start_with_faults(rig: &Rig, rules: &str) -> Daemon {
 }
 
 #[test]
+fn a_save_that_hangs_is_named_although_the_mirror_still_copies() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 1).with(|config| config.source("degraded_after", "2s"));
+    let switch = rig.home.path().join("slow");
+    let rules = format!("sync:pause=8000:times=1:while={}", switch.display());
+    let mut daemon =
+        Daemon::start_with(&rig.home, &rig.config, &[("TIDEGATE_FAULT_FILES", &rules)]);
+    rig.write(0, 0..10);
+    durable(&mut daemon, &rig, 10);
+    fs::write(&switch, "").expect("a file");
+    rig.write(0, 10..20);
+    let source = rig.source_reason(&mut daemon, "stalled");
+    assert!(source["detail"].to_string().contains("waiting for state_dir"), "{source:#}");
+    durable(&mut daemon, &rig, 20);
+    ready(&mut daemon);
+    daemon.stop();
+    rig.assert_exact();
+}
+
+/// A FIFO stands in for the disk: a read of it blocks until somebody writes.
+#[test]
+fn a_disk_that_blocks_the_control_thread_is_named_instead_of_a_shard() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 1);
+    let mut daemon = rig.start();
+    ready(&mut daemon);
+    let state_dir = rig.home.state_dir().display().to_string();
+    let fifo = rig.home.state_dir().join("mirror.topics");
+    assert!(Command::new("mkfifo").arg(&fifo).status().expect("mkfifo").success());
+    let config = rig.home.config_file().display().to_string();
+    std::thread::scope(|scope| {
+        scope.spawn(|| rig.home.run(&["resume", "mirror", "--config", &config]));
+        assert!(daemon.says("the disk of state_dir has not answered").contains(&state_dir));
+        let body = eventually(limit(), "a failing probe", || {
+            daemon.get("/livez").ok().filter(|(code, _)| *code == 503).map(|(_, body)| body)
+        });
+        let probe: Value = serde_json::from_str(&body).expect("JSON");
+        assert_eq!(probe["hung_disk"]["state_dir"], state_dir, "{probe}");
+        assert_eq!(probe["stuck_shards"], Value::Array(Vec::new()));
+        let (_, metrics) = daemon.get("/metrics").expect("metrics");
+        assert!(metrics.contains("tidegate_state_disk_hung 1"), "{metrics}");
+        assert!(metrics.contains("tidegate_shard_live{shard=\"0\"} 1"), "{metrics}");
+        assert!(daemon.get("/readyz").expect("a probe").1.contains("disk_hung"));
+        let (code, out, _) = rig.home.run(&["status", "--config", &config]);
+        assert!(code == 1 && out.contains("disk_hung") && out.contains(&state_dir), "{out}");
+        assert!(!out.contains("shard_stuck"), "{out}");
+        rig.write(0, 0..10);
+        eventually(limit(), "the copy", || when(rig.down_end(0) == 10));
+
+        let writer = fs::OpenOptions::new().write(true).open(&fifo).expect("a FIFO");
+        fs::remove_file(&fifo).expect("a FIFO");
+        drop(writer);
+    });
+    daemon.says("the disk of state_dir answers again");
+    ready(&mut daemon);
+    daemon.stop();
+    rig.assert_exact();
+}
+
+#[test]
 fn variables_that_change_the_daemon_are_logged_at_its_start() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1);

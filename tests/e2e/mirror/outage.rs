@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tidegate::loopback::Restart;
 
-use super::{Rig, each, limit, loopbacks, number, ready, text};
+use super::{Rig, each, limit, loopbacks, number, ready, source, text};
 use crate::support::{
     Config, Daemon, Pair, Proxy, Switches, Toward, Writer, eventually, seed, soak, throughout, when,
 };
@@ -64,6 +64,37 @@ fn an_outage_of_either_side_heals_by_itself() {
     ready(&mut daemon);
     daemon.stop();
     rig.assert_exact();
+}
+
+#[test]
+fn a_source_ends_its_backoff_when_another_one_reaches_the_cluster() {
+    let brokers = Switches::start();
+    for side in [&brokers.up, &brokers.down] {
+        let patient = Rig::new(&brokers.pair, 1);
+        let rig = Rig::new(&brokers.pair, 1).with(|config| {
+            let config = config.source("retry_interval", "1h").source("max_retry_interval", "1h");
+            let config = config.second_source("patient", &patient.topic);
+            config.source("retry_interval", "50ms").source("max_retry_interval", "200ms")
+        });
+        let outage = |daemon: &mut Daemon, numbers: std::ops::Range<u64>| {
+            eventually(limit(), "two sources in an outage", || {
+                let is_cut_off = |key| Some(source(daemon, key)?["status"] == "Degraded");
+                when(is_cut_off("mirror")? && is_cut_off("patient")?)
+            });
+            // The first source must fail a dial, because a mere reconnect is no news.
+            std::thread::sleep(Duration::from_secs(1));
+            side.start().expect("a free port");
+            [&rig, &patient].iter().for_each(|it| it.write(0, numbers.clone()));
+            [&rig, &patient].iter().for_each(|it| it.copied(daemon));
+        };
+        side.stop();
+        let mut daemon = rig.start();
+        outage(&mut daemon, 0..10);
+        side.stop();
+        outage(&mut daemon, 10..20);
+        daemon.stop();
+        patient.assert_exact();
+    }
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn banner(screen: &Screen, stale: Option<&str>) -> Line<'static> {
 fn problems(screen: &Screen) -> Vec<Line<'static>> {
     let own = screen.source().into_iter().flat_map(|it| tables::problems(&screen.report, it));
     let mut lines = Vec::new();
-    for problem in tables::shard_problems(&screen.report).chain(own) {
+    for problem in tables::daemon_problems(&screen.report).chain(own) {
         lines.push(Line::styled(problem.title.clone(), Style::new().bold().yellow()));
         lines.extend(problem.details().map(Line::from));
     }
