@@ -39,17 +39,17 @@ groups:
             The shard's sources make no progress. Restart the daemon, and report the fault with
             the log.
 
+      # This has no `for`, because a watchdog restarts the daemon after 30 s.
       - alert: TidegateStateDiskHung
         expr: |
-          tidegate_state_disk_hung == 1
-        for: 1m
+          max_over_time(tidegate_state_disk_hung[2m]) == 1
         labels:
           severity: critical
         annotations:
           summary: The state disk of {{ $labels.instance }} does not answer
           description: >-
-            The daemon is blocked, and its other metrics are out of date. Check the disk or network
-            volume of state_dir. The daemon continues when it answers.
+            The disk has blocked the daemon for at least 5 s, and the other metrics are out of date
+            meanwhile. Repair the disk or network volume of state_dir.
 
       - alert: TidegateSavesFailing
         expr: |
@@ -217,10 +217,17 @@ groups:
             The copy is behind, paused or stopped, or upstream has not been seen for that long.
             `tidegate status {{ $labels.source }}` shows the cause.
 
-      # Raise the limit if consumer_offsets_interval is above a few minutes.
+      # Raise the limit if consumer_offsets_interval is above a few minutes. The second case is a
+      # sync that has never completed. A daemon without feeds, such as an idle member, has none to do.
       - alert: TidegateOffsetSyncStalled
         expr: |
-          time() - tidegate_mirror_consumer_offsets_round_timestamp_seconds > 600
+          (
+            time() - tidegate_mirror_consumer_offsets_round_timestamp_seconds > 600
+            or tidegate_mirror_consumer_offsets_stored_total offset 10m
+            and tidegate_mirror_consumer_offsets_stored_total
+            unless tidegate_mirror_consumer_offsets_round_timestamp_seconds
+          )
+          and ignoring (status) tidegate_feeds > 0
           unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
         for: 5m
         labels:

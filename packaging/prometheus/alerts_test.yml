@@ -110,9 +110,9 @@ tests:
     interval: 1m
     input_series:
       - series: 'tidegate_state_disk_hung{job="tidegate", instance="a"}'
-        values: 0 1 0x2 1x5
+        values: 0 1 0x3 1x5
     alert_rule_test:
-      - { eval_time: 1m, alertname: TidegateStateDiskHung, exp_alerts: [] }
+      - { eval_time: 4m, alertname: TidegateStateDiskHung, exp_alerts: [] }
     promql_expr_test:
       - expr: sum(ALERTS{alertname="TidegateStateDiskHung", alertstate="firing"})
         eval_time: 7m
@@ -419,6 +419,22 @@ tests:
         values: 0x30
       - series: 'tidegate_mirror_consumer_offsets_round_timestamp_seconds{job="tidegate", instance="a", source="moved"}'
         values: 0x30
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="well", status="Running"}'
+        values: 2x30
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="stuck", status="Running"}'
+        values: 2x30
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="moved", status="Running"}'
+        values: 2x30
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="never", status="Running"}'
+        values: 2x30
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="idle", status="Running"}'
+        values: 0x30
+      - series: 'tidegate_mirror_consumer_offsets_round_timestamp_seconds{job="tidegate", instance="a", source="idle"}'
+        values: 0x30
+      - series: 'tidegate_mirror_consumer_offsets_stored_total{job="tidegate", instance="a", source="well"}'
+        values: 0x30
+      - series: 'tidegate_mirror_consumer_offsets_stored_total{job="tidegate", instance="a", source="never"}'
+        values: 0x30
       - series: 'tidegate_mirror_cutover_obstacles{job="tidegate", instance="a", source="well"}'
         values: 1x5 0x25
       - series: 'tidegate_mirror_cutover_obstacles{job="tidegate", instance="a", source="stuck"}'
@@ -434,6 +450,7 @@ tests:
       - expr: sum by (source) (ALERTS{alertname="TidegateOffsetSyncStalled", alertstate="firing"})
         eval_time: 20m
         exp_samples:
+          - { labels: '{source="never"}', value: 1 }
           - { labels: '{source="stuck"}', value: 1 }
       - expr: sum by (source) (ALERTS{alertname="TidegateCutoverObstacle", alertstate="firing"})
         eval_time: 20m
