@@ -120,11 +120,12 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         TopLevelCommand::Gateway(_) => {
             log::init_queued(None, level.unwrap_or("info"), Duration::ZERO)
         }
-        _ => log::init(json.then_some(LogFormat::Json), level.unwrap_or("warn")),
+        _ => log::init(json.then_some(LogFormat::Json), level.unwrap_or("warn"))
+            .map_err(|why| (Exit::Usage, why)),
     };
-    if let Err(error) = logging {
+    if let Err((exit, error)) = logging {
         let is_report = !matches!(command, TopLevelCommand::Tail(_));
-        return Ok(report::fail(json && is_report, Exit::Usage, &error));
+        return Ok(report::fail(json && is_report, exit, &error));
     }
     Ok(match command {
         TopLevelCommand::Bench(benchmark) => benchmark.run(matches),
@@ -162,7 +163,7 @@ fn serve(level: Option<&str>, args: &run::DaemonArgs) -> Exit {
     let level = level.unwrap_or(&plan.daemon.log_level);
     match log::init_queued(plan.daemon.log_format, level, Duration::ZERO) {
         Ok(()) => run::serve(plan, args),
-        Err(error) => report::fail(false, Exit::Usage, &error),
+        Err((exit, error)) => report::fail(false, exit, &error),
     }
 }
 

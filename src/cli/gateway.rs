@@ -109,7 +109,11 @@ impl GatewayArgs {
         let address = listener.local_addr().map_err(text)?;
         let count = options.cpus.len();
         let pinned = options.is_pinned;
-        let shards = GatewayShards::start(options, &runtimes).map_err(text)?;
+        let shards = match GatewayShards::start(options, &runtimes) {
+            Ok(shards) => shards,
+            // A shortage of threads or memory can pass. systemd tries again after this exit code.
+            Err(error) => return Ok(report::fail(false, Exit::Findings, &text(error))),
+        };
         let view = GatewayView { counters: shards.counters(), started: shards.started() };
         let admin = match self.admin.map(|address| view.clone().serve(address)).transpose() {
             Ok(admin) => admin,
@@ -196,6 +200,7 @@ fn cannot_listen(option: &str, error: &io::Error) -> Exit {
     let (exit, remedy) = match error.kind() {
         // At boot the address may not be up yet. systemd tries again after this exit code.
         io::ErrorKind::AddrNotAvailable => (Exit::Findings, "give this host that address"),
+        io::ErrorKind::WouldBlock => (Exit::Findings, "raise the limit on threads"),
         _ => (Exit::Usage, "free it"),
     };
     let why =

@@ -25,6 +25,7 @@ use tracing_subscriber::{Layer, Registry};
 
 use super::log_queue;
 use crate::config::LogFormat;
+use crate::ops::exit::Exit;
 use crate::ops::text::utc;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -44,15 +45,17 @@ pub fn init(format: Option<LogFormat>, level: &str) -> Result<(), String> {
 }
 
 /// As [`init`], for a process that must go on while nobody reads its log. See
-/// [`log_queue::start`] for `line_wait`.
+/// [`log_queue::start`] for `line_wait`. An error has its exit code, which lets a service manager
+/// try again after a shortage of threads.
 pub(super) fn init_queued(
     format: Option<LogFormat>,
     level: &str,
     line_wait: Duration,
-) -> Result<(), String> {
-    let queue = log_queue::start(line_wait)
-        .map_err(|error| format!("cannot start the thread of the log: {error}"))?;
-    init_with(format, level, move || queue)
+) -> Result<(), (Exit, String)> {
+    let queue = log_queue::start(line_wait).map_err(|error| {
+        (Exit::Findings, format!("cannot start the thread of the log: {error}"))
+    })?;
+    init_with(format, level, move || queue).map_err(|why| (Exit::Usage, why))
 }
 
 fn init_with<W>(format: Option<LogFormat>, level: &str, writer: W) -> Result<(), String>

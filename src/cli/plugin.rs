@@ -32,8 +32,8 @@ pub(super) struct HostArgs {
 pub(super) fn host(args: &HostArgs, level: Option<&str>) -> Exit {
     let socket = detach(&args.avoid_cpu);
     let idle_timeout = args.idle_timeout_ms.map(Duration::from_millis);
-    if let Err(error) = log::init_queued(None, level.unwrap_or("warn"), LOG_LINE_WAIT) {
-        return report::fail(false, Exit::Usage, &error);
+    if let Err((exit, error)) = log::init_queued(None, level.unwrap_or("warn"), LOG_LINE_WAIT) {
+        return report::fail(false, exit, &error);
     }
     match socket.and_then(|socket| serve(socket, &args.path, args.iggy, idle_timeout)) {
         Ok(()) => Exit::Ok,
