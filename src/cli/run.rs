@@ -116,8 +116,7 @@ fn perform(
     let (orders, commands) = command_channel()?;
     let (requester, requested) = command_channel()?;
     let admin = admin_of(plan, &cache, orders, requester)?;
-    let blocking_calls = disk_watch::start(&plan.daemon.state_dir, cache.clone())
-        .map_err(|error| shortage(StartError::Io(error)))?;
+    let blocking_calls = disk_watch::start(&plan.daemon.state_dir, &cache).map_err(failed_start)?;
     log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
@@ -152,10 +151,7 @@ fn perform(
     observer.borrow_mut().recorder.finish();
     drop(admin);
     drop(state_dir);
-    let (outcome, _) = outcome.map_err(|error| match error {
-        StartError::Io(_) => shortage(error),
-        StartError::Pin(_) | StartError::Buffers(_) => usage(error),
-    })?;
+    let (outcome, _) = outcome.map_err(failed_start)?;
     null_sink.map_or(Ok(()), |sink| sink.finish()).map_err(|why| (Exit::Findings, why))?;
     Ok(outcome)
 }
@@ -232,6 +228,13 @@ fn open_state(plan: &mut Config) -> Result<(StateFiles, StateDir, BTreeSet<Sourc
     let locked = follow_commands(plan, &sources, &mut failed);
     failed.into_values().next().map_or(Ok(()), Err)?;
     Ok((state_dir.read().map_err(text)?, state_dir, locked))
+}
+
+fn failed_start(error: StartError) -> (Exit, String) {
+    match error {
+        StartError::Io(_) => shortage(error),
+        StartError::Pin(_) | StartError::Buffers(_) => usage(error),
+    }
 }
 
 fn usage(why: impl ToString) -> (Exit, String) {

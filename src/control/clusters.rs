@@ -17,9 +17,13 @@ use crate::config::{ClusterPlan, IdlePace, MirrorOptions, MirrorPlan};
 use crate::ingest::evidence::{Evidence, TopicScope};
 use crate::shard::cluster::view::{ClusterView, Quorum};
 use crate::shard::event::Input;
+use crate::time::Millis;
 
 /// How often a task looks whether it is to hurry or to end.
 const TICK: Duration = Duration::from_millis(250);
+/// The least time between two rounds of early retries. An overloaded server that refuses some dials
+/// and drops others would otherwise end every back-off all the time.
+const RETRY_REACHED_INTERVAL: Duration = Duration::from_secs(1);
 /// No figure rests on the comparison of a cluster that is only written to, so its idle nodes are
 /// compared this many times less often.
 const DESTINATION_SLOWDOWN: u32 = 15;
@@ -31,6 +35,7 @@ pub(super) struct Clusters {
     running_tasks: Cell<usize>,
     /// The clusters, of any size, that were reached after an outage since [`retry_reached`] ran.
     reached: RefCell<BTreeSet<Arc<str>>>,
+    retried_at: Cell<Option<Millis>>,
 }
 
 struct ClusterWatch {
@@ -109,10 +114,16 @@ pub(super) fn start_tasks(control: &Rc<Control>) {
 
 /// Has every source try the clusters that were reached again, instead of waiting out its back-off.
 pub(super) fn retry_reached(control: &Control) {
-    for cluster in control.clusters.reached.take() {
+    let Clusters { reached, retried_at, .. } = &control.clusters;
+    let now = control.clock.now();
+    if retried_at.get().is_some_and(|at| now.mono.since(at) < RETRY_REACHED_INTERVAL) {
+        return;
+    }
+    for cluster in reached.take() {
+        retried_at.set(Some(now.mono));
         control.broadcast(|| Input::ClusterReached(cluster.clone()));
         for mirror in control.mirrors.borrow().iter() {
-            mirror.update(|it| it.handle_cluster_reached(control.clock.now(), &cluster));
+            mirror.update(|it| it.handle_cluster_reached(now, &cluster));
         }
     }
 }

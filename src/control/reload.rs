@@ -300,7 +300,9 @@ impl Reloader {
         self.workers.lock().begin_reload(&stopped);
         self.stop(&stopped).await?;
         self.waiting.retain(|source| !stopped.contains(source));
+        let access = control.state_dir.access();
         let locked = follow_commands(Arc::make_mut(&mut config), &started, &mut failed);
+        drop(access);
 
         for key in &clusters {
             let plan = config.clusters.get(key);

@@ -99,7 +99,7 @@ impl SourceStartInputs {
         let first = source.first_topic;
         let saved = mirror_start(plan, selection, first, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;
-        set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
+        set_all_aside(control, &plan.key, &saved.set_aside).map_err(unreadable)?;
         source.saved_acks.replace(SavedAcks::read(&self.files, &plan.key));
         let file = self.files.control(&plan.key);
         monoio::spawn(provision::task::run(control.clone(), source.clone(), saved, file));
@@ -171,7 +171,7 @@ pub(super) fn start_routed(
     assert!(mapping::url_of(plan).is_none(), "source {key} would run without its mapping");
     let mut saved = routed_start(plan, files).map_err(unreadable)?;
     saved.generation = saved.generation.max(generation);
-    set_all_aside(key, &saved.set_aside).map_err(unreadable)?;
+    set_all_aside(control, key, &saved.set_aside).map_err(unreadable)?;
     if let Some(text) = saved.unused_slot(plan) {
         tracing::warn!(source = %key, "{text}");
     }
@@ -228,7 +228,8 @@ pub(super) fn finding(
     SourceFinding { source: source.clone(), topic: None, condition }
 }
 
-fn set_all_aside(source: &SourceKey, files: &[String]) -> Result<(), String> {
+fn set_all_aside(control: &Control, source: &SourceKey, files: &[String]) -> Result<(), String> {
+    let _access = control.state_dir.access();
     let UnixMicros(stamp) = wall();
     for file in files {
         let aside = set_aside(file.as_ref(), stamp)

@@ -5,29 +5,32 @@
 
 #![allow(clippy::disallowed_methods, reason = "runs on a thread of its own")]
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::admin::overview::DiskWait;
 use crate::admin::{STUCK_AFTER, StatusCache};
+use crate::control::StartError;
 use crate::shard::driver::files::BlockingCalls;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the watch. It ends when the returned record of calls has been dropped.
-pub(crate) fn start(state_dir: &Path, cache: StatusCache) -> io::Result<Arc<BlockingCalls>> {
+pub(crate) fn start(
+    state_dir: &Path,
+    cache: &StatusCache,
+) -> Result<Arc<BlockingCalls>, StartError> {
     let calls = Arc::new(BlockingCalls::default());
     let watched = Arc::downgrade(&calls);
-    let state_dir = state_dir.to_owned();
+    let state_dir = Arc::from(state_dir.display().to_string());
+    let cache = cache.clone();
     let thread = std::thread::Builder::new().name("tidegate-disk".into());
-    thread.spawn(move || watch(&watched, state_dir, &cache))?;
+    thread.spawn(move || watch(&watched, &state_dir, &cache))?;
     Ok(calls)
 }
 
-fn watch(calls: &Weak<BlockingCalls>, state_dir: PathBuf, cache: &StatusCache) {
-    let state_dir: Arc<str> = state_dir.display().to_string().into();
+fn watch(calls: &Weak<BlockingCalls>, state_dir: &Arc<str>, cache: &StatusCache) {
     let mut has_warned = false;
     while let Some(waited) = calls.upgrade().map(|calls| calls.longest_wait()) {
         // Status learns of the wait early, before the shards' figures are old enough to look stuck.
@@ -37,7 +40,7 @@ fn watch(calls: &Weak<BlockingCalls>, state_dir: PathBuf, cache: &StatusCache) {
         if is_hung && !has_warned {
             tracing::warn!(
                 %state_dir,
-                advice = "check that disk or network volume; the daemon continues when it answers",
+                advice = "repair that disk or network volume; a restart of the daemon does not help",
                 "the disk of state_dir has not answered for {} s",
                 waited.as_secs()
             );

@@ -177,7 +177,7 @@ reasons! {
     /// In `/readyz` only: the disk of `state_dir` does not answer, and blocks the daemon.
     DISK_HUNG = Error "disk_hung",
         "the disk of state_dir does not answer" =>
-        "check that disk or network volume; the daemon continues when it answers";
+        "repair that disk or network volume; a restart of the daemon does not help";
     /// An orderly stop is in progress.
     DRAINING = Stopping "draining";
     /// An orderly stop has finished.

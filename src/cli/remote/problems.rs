@@ -56,7 +56,7 @@ pub(super) fn daemon_problems(report: &Report) -> impl Iterator<Item = ShownProb
             disk.state_dir, disk.seconds
         ),
         remedies: vec![
-            "check that disk or network volume; the daemon continues when it answers".to_owned(),
+            "repair that disk or network volume; a restart of the daemon does not help".to_owned(),
         ],
         ..ShownProblem::default()
     });

@@ -64,8 +64,8 @@ use crate::shard::mirror::idling::watch::{IdleMonitorCtx, IdleTopicMonitors, res
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
 use crate::shard::snapshot::{CopyVerdict, LagTimes};
-use crate::status::Status;
 use crate::status::bottleneck::Bottleneck;
+use crate::status::{Status, reason};
 use crate::time::{Millis, Now};
 
 /// The settings of a pipeline.
@@ -186,8 +186,10 @@ impl Pipeline {
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
                 let stalled = source.stalled_save(now, feed.degraded_after());
-                let stalled = stalled.filter(|_| status.condition.status != Status::Error);
-                let own = stalled.unwrap_or(status.condition);
+                // Any other condition says more, and a group or a cutover may act on it.
+                let may_replace = status.condition.status == Status::Running
+                    || status.condition.reason == reason::STALLED.code;
+                let own = stalled.filter(|_| may_replace).unwrap_or(status.condition);
                 status.condition = source.status_condition(own, now);
             }
             Some(status)
@@ -322,10 +324,7 @@ impl Pipeline {
             Input::Pause { source, paused } => self.set_paused(source, paused),
             Input::Restart { source } => self.restart_source(now, &source, out),
             Input::Remove(source, timeout) => self.remove_source(source, now.mono + timeout),
-            Input::Release(id) => {
-                self.pending_removals.add_feed(id);
-                self.ready_feeds.push_back(id);
-            }
+            Input::Release(id) => self.release_feed(id),
             Input::Fence(sources) => self.conns.set_sources_without_lease(sources, out),
             Input::Drain => {
                 self.draining = true;
@@ -355,6 +354,11 @@ impl Pipeline {
         for id in self.feeds.routed_ids().collect::<Vec<_>>() {
             self.with_routed(now, id, out, |feed, ctx| feed.handle_cluster_view(ctx));
         }
+    }
+
+    fn release_feed(&mut self, id: FeedId) {
+        self.pending_removals.add_feed(id);
+        self.ready_feeds.push_back(id);
     }
 
     fn forget_topic(&mut self, key: SourceKey, topic: &TopicPlan) {

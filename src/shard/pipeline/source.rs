@@ -241,7 +241,8 @@ fn partition_key(entry: &FeedState) -> (TopicName, TopicName, u32) {
 }
 
 pub(crate) fn describe_stalled_save(waited: Duration) -> String {
-    format!("waiting for state_dir: a save has not finished in {} s", waited.as_secs())
+    let seconds = waited.as_secs();
+    format!("waiting for state_dir, or in a group for etcd: a save has not finished in {seconds} s")
 }
 
 /// The condition of a source whose state file cannot be written.

@@ -5,38 +5,52 @@
 
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// The start times of the calls that have not returned yet.
-#[derive(Debug, Default)]
-pub(crate) struct BlockingCalls(Mutex<Vec<Instant>>);
+/// How many calls can be recorded at once. If more are waiting, the recorded ones show the wait.
+const SLOTS: usize = 32;
+const FREE: u64 = u64::MAX;
+
+/// The start times of the calls that have not returned yet. A shard must not lock, so each call
+/// claims an atomic slot.
+#[derive(Debug)]
+pub(crate) struct BlockingCalls {
+    origin: Instant,
+    /// Milliseconds since `origin`, or [`FREE`].
+    start_times: [AtomicU64; SLOTS],
+}
+
+impl Default for BlockingCalls {
+    fn default() -> BlockingCalls {
+        BlockingCalls { origin: Instant::now(), start_times: [FREE; SLOTS].map(AtomicU64::new) }
+    }
+}
 
 impl BlockingCalls {
     /// Begins a call to the directory `dir`, which lasts until the result is dropped.
     pub fn begin<'a>(&'a self, dir: &'a Path) -> DirAccess<'a> {
-        let began_at = Instant::now();
-        self.start_times().push(began_at);
-        DirAccess { calls: self, dir, began_at }
+        let now = self.now();
+        let claim = |slot: &&AtomicU64| slot.compare_exchange(FREE, now, Relaxed, Relaxed).is_ok();
+        DirAccess { dir, slot: self.start_times.iter().find(claim) }
     }
 
     /// How long the oldest call has lasted, or zero if there is none.
     pub fn longest_wait(&self) -> Duration {
-        self.start_times().iter().min().map_or(Duration::ZERO, Instant::elapsed)
+        let oldest = self.start_times.iter().map(|slot| slot.load(Relaxed)).min().unwrap_or(FREE);
+        Duration::from_millis(self.now().saturating_sub(oldest))
     }
 
-    /// No thread holds the lock during a call, so a hung disk never blocks another thread here.
-    fn start_times(&self) -> MutexGuard<'_, Vec<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn now(&self) -> u64 {
+        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(FREE)
     }
 }
 
 /// The path of the state directory, for blocking calls. Do not hold it across an `await`, because
 /// that time would count as a wait for the disk.
 pub(crate) struct DirAccess<'a> {
-    calls: &'a BlockingCalls,
     dir: &'a Path,
-    began_at: Instant,
+    slot: Option<&'a AtomicU64>,
 }
 
 impl Deref for DirAccess<'_> {
@@ -49,9 +63,8 @@ impl Deref for DirAccess<'_> {
 
 impl Drop for DirAccess<'_> {
     fn drop(&mut self) {
-        let mut start_times = self.calls.start_times();
-        if let Some(index) = start_times.iter().position(|at| *at == self.began_at) {
-            start_times.swap_remove(index);
+        if let Some(slot) = self.slot {
+            slot.store(FREE, Relaxed);
         }
     }
 }
