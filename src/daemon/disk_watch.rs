@@ -40,7 +40,8 @@ fn watch(calls: &Weak<BlockingCalls>, state_dir: &Arc<str>, cache: &StatusCache)
         if is_hung && !has_warned {
             tracing::warn!(
                 %state_dir,
-                advice = "repair that disk or network volume; a restart of the daemon does not help",
+                advice = "repair that disk or network volume; a restart of the daemon does not \
+                          help",
                 "the disk of state_dir has not answered for {} s",
                 waited.as_secs()
             );
