@@ -168,6 +168,9 @@ pub struct Destinations {
     entry_index_by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
     recent_lookup_cache: Recent<DestId>,
+    /// Set if the source has written rules and tables. The router fills this cache, but does not
+    /// own it, because a router must stay `Sync`.
+    pub(super) recent_decisions: Option<super::route::RecentDecisions>,
     breaker_plan: BreakerPlan,
     max_destinations: u32,
     tally: Tally,
@@ -182,6 +185,7 @@ impl Destinations {
             entry_index_by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
             recent_lookup_cache: Recent::new(DestId(0)),
+            recent_decisions: None,
             breaker_plan: breaker,
             max_destinations,
             tally: Tally::default(),

@@ -20,8 +20,7 @@ pub use self::bound::BoundRoute;
 pub(crate) use self::bound::{Choice, Intent};
 use self::bound::{Place, Shortcut, Target};
 pub(super) use self::pinned::PinnedRoutes;
-pub(super) use self::quick::QuickResult;
-use self::quick::RecentDecisions;
+pub(super) use self::quick::{QuickResult, RecentDecisions};
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::destinations::{DestId, Destinations, Standing};
 use super::partition::{self, PartitionRequest};
@@ -134,8 +133,6 @@ pub struct RouteCounters {
 pub struct Router {
     plan: Arc<DeliveryPlan>,
     binder: RouteBinder,
-    /// Set if the source has written rules and tables.
-    recent_decisions: Option<RecentDecisions>,
     dead_letter: Option<DestId>,
     /// The entry of the dead-letter topic and the reason, if the admission lists refuse that topic.
     /// It then takes dead letters only, and no row that names it.
@@ -159,10 +156,10 @@ impl Router {
         let refusal =
             target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
         let reserved_dead_letter = dead_letter.zip(refusal);
+        destinations.recent_decisions =
+            (plan.has_tables && !plan.rules.written().is_empty()).then(RecentDecisions::new);
         Router {
             binder: RouteBinder::new(plan.clone(), destinations),
-            recent_decisions: (plan.has_tables && !plan.rules.written().is_empty())
-                .then(RecentDecisions::new),
             plan,
             dead_letter,
             dead_letter_only_destination: reserved_dead_letter,
@@ -266,7 +263,7 @@ impl Router {
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Option<QuickResult> {
-        self.recent_decisions.as_ref()?.settled((self, destinations), bound, row)
+        destinations.recent_decisions.as_ref()?.settled((self, destinations), bound, row)
     }
 
     #[inline(always)]

@@ -220,8 +220,10 @@ released! {
     time: Millis Now UnixMicros;
 }
 
-/// A private field decides whether a type is `Send`, so that promise is easily broken.
+/// A private field decides whether a type is `Send` or `Sync`, so that promise is easily broken.
 const _: () = {
     const fn require_send<T: Send>() {}
+    const fn require_sync<T: Sync + std::panic::RefUnwindSafe>() {}
+    require_sync::<tidegate::fanout::route::Router>();
     require_send::<tidegate::shard::driver::resolve::Resolver>();
 };

@@ -35,7 +35,7 @@ enum Decision {
 /// The cached decisions of a source, each with the number of its route. It may keep the ids of
 /// destinations, because only a source without columns ever removes an entry from that table.
 #[derive(Debug)]
-pub(super) struct RecentDecisions(Recent<(u64, Decision)>);
+pub(in crate::fanout) struct RecentDecisions(Recent<(u64, Decision)>);
 
 /// The result of the quick path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
