@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use divan::Bencher;
 use tidegate::batch::FeedId;
-use tidegate::commit::lane::Lane;
+use tidegate::internals::Lane;
 use tidegate::time::Millis;
 
 fn main() {

@@ -6,8 +6,8 @@ mod samples;
 use divan::Bencher;
 use divan::counter::ItemsCount;
 use samples::{SHAPES, Shape, polled};
-use tidegate::fanout::dispatch::{Most, Writer};
 use tidegate::iggy_wire::Verify;
+use tidegate::internals::{SendLimits, Writer};
 use tidegate::time::Millis;
 
 fn main() {
@@ -17,7 +17,7 @@ fn main() {
 #[divan::bench(args = SHAPES)]
 fn send_and_ack(bencher: Bencher<'_, '_>, shape: Shape) {
     let bytes = shape.bytes();
-    let most = Most { bytes: 60 << 20, merged: 8 << 20, is_far: false };
+    let most = SendLimits { bytes: 60 << 20, merged: 8 << 20, is_far: false };
     bencher
         .counter(ItemsCount::new(shape.messages()))
         .with_inputs(|| polled(&bytes, shape).take_run(Verify::FramingOnly))

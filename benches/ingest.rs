@@ -6,7 +6,7 @@ use divan::Bencher;
 use divan::counter::ItemsCount;
 use samples::{SHAPES, Shape, polled};
 use tidegate::iggy_wire::Verify;
-use tidegate::ingest::iggy::Reader;
+use tidegate::internals::Reader;
 use tidegate::time::Millis;
 
 fn main() {

@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use samples::{SHAPES, Shape, polled, state};
 use tidegate::batch::FeedId;
-use tidegate::commit::lane::Lane;
-use tidegate::fanout::dispatch::{Most, Writer};
 use tidegate::iggy_wire::encode::{Envelope, encode};
 use tidegate::iggy_wire::{Polled, Request, SendTo, Verify};
-use tidegate::ingest::iggy::{Outcome, Reader};
+use tidegate::internals::{Lane, Outcome, Reader, SendLimits, Writer};
 use tidegate::statefile::format;
 use tidegate::time::Millis;
 
@@ -59,7 +57,7 @@ fn relay(shape: Shape, verify: Verify) {
 
 #[inline(never)]
 fn measured_relay(reader: &mut Reader, reply: Polled) -> u64 {
-    let most = Most { bytes: 60 << 20, merged: 8 << 20, is_far: false };
+    let most = SendLimits { bytes: 60 << 20, merged: 8 << 20, is_far: false };
     let (stream, topic) = ("orders".into(), "events".into());
     let mut writer = Writer::default();
     writer.restart(0);
@@ -94,7 +92,7 @@ fn commit() {
 #[inline(never)]
 fn measured_commit(
     lane: &mut Lane,
-    state: &mut tidegate::statefile::SourceState,
+    state: &mut tidegate::statefile::StateFile,
     now: Millis,
     rng: &mut fastrand::Rng,
 ) {
@@ -103,6 +101,6 @@ fn measured_commit(
     let positions = || (0..64).map(|feed| (FeedId(feed), 7)).collect();
     let generation = lane.start(now, positions).expect("a barrier is due");
     state.generation = generation;
-    black_box(format::encode(state));
+    black_box(state.encode());
     black_box(lane.finished(now, generation, true, rng));
 }

@@ -4,7 +4,7 @@ mod samples;
 
 use divan::Bencher;
 use samples::state;
-use tidegate::statefile::format::{decode, encode};
+use tidegate::statefile::format::decode;
 
 fn main() {
     divan::main();
@@ -15,11 +15,11 @@ const FEEDS: [u32; 3] = [1, 64, 1_024];
 #[divan::bench(args = FEEDS)]
 fn write(bencher: Bencher<'_, '_>, feeds: u32) {
     let state = state(feeds);
-    bencher.bench(|| encode(&state));
+    bencher.bench(|| state.encode());
 }
 
 #[divan::bench(args = FEEDS)]
 fn read(bencher: Bencher<'_, '_>, feeds: u32) {
-    let bytes = encode(&state(feeds));
+    let bytes = state(feeds).encode();
     bencher.bench(|| decode(&bytes, "orders.0.state"));
 }

@@ -9,9 +9,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::batch::*;
 use crate::time::UnixMicros;
 
 /// A configured upstream, named by its key in `[sources.<key>]`.

@@ -52,25 +52,30 @@
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 
-pub mod admin;
+mod admin;
 mod admin_client;
 pub mod batch;
 mod bench;
 pub mod cli;
-pub mod commit;
-mod compat;
+mod commit;
+// The component tests drive crate-private code, so they are compiled with the unit tests.
+#[cfg(test)]
+#[path = "../tests/components/mod.rs"]
+mod components;
 pub mod config;
 mod control;
 mod coordination;
 mod daemon;
 mod demo;
-pub mod fanout;
+mod fanout;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod gateway;
 mod http_client;
 pub mod iggy_wire;
-pub mod ingest;
+mod ingest;
+#[doc(hidden)]
+pub mod internals;
 pub mod loopback;
 #[cfg(test)]
 #[path = "../tests/support/manual.rs"]
@@ -79,9 +84,9 @@ mod ops;
 mod pacing;
 pub mod pg_wire;
 mod plugin_abi;
-pub mod sabotage;
+mod sabotage;
 pub mod secret;
-pub mod shard;
+mod shard;
 mod status;
 // The simulator drives crate-private code, so it is compiled with the unit tests.
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use tidegate::shard::driver::allocator::Allocator;
+use tidegate::internals::Allocator;
 
 /// The allocator bounds the memory that stays resident after large buffers are freed.
 #[global_allocator]

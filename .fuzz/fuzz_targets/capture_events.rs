@@ -2,8 +2,4 @@
 
 #![no_main]
 
-#[path = "../../tests/library/fuzz/targets/mod.rs"]
-#[allow(dead_code, reason = "a program has one target")]
-mod targets;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| targets::capture::events(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| tidegate::fuzz::run("capture_events", data));

@@ -1,20 +1,21 @@
-//! A capture drains a backlog through `Pipeline::step`: decode, route, encode, send, ack, save and
+//! A capture drains a backlog through `Pipeline::advance`: decode, route, encode, send, ack, save and
 //! confirm. This module plays the driver, Postgres and Iggy on virtual time; only the steps are
 //! counted. Rows and routing are those of `tidegate bench capture`.
 
-#[path = "../../tests/library/fuzz/targets/catalog.rs"]
+#[path = "../../tests/fuzz/targets/catalog.rs"]
 mod catalog;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use tidegate::batch::FeedId;
-use tidegate::config::{SystemSecrets, parse};
 use tidegate::iggy_wire::command::{Node, PartitionInfo, TopicInfo};
 use tidegate::iggy_wire::{Reply, Request};
+use tidegate::internals::{
+    Answer, Input, Output, Pacing, PgCommand, PgEvent, Pipeline, PipelineConfig, Place,
+    first_routed_source,
+};
+use tidegate::pg_wire::query::Rows;
 use tidegate::pg_wire::startup::ServerInfo;
-use tidegate::shard::event::{CaptureSpec, Command, Event, FromControl, PgCommand, PgEvent, Place};
-use tidegate::shard::pipeline::{Pipeline, PipelineConfig};
 use tidegate::time::{Millis, Now, UnixMicros};
 
 const CONFIG: &str = r#"
@@ -55,25 +56,21 @@ const MAX_STEPS: u64 = 10_000;
 
 /// Runs a capture until Postgres has its confirmation of the last transaction.
 pub fn drain(transactions: u32, rows_each: u32) {
-    let mut plan = parse(CONFIG, "bench", &SystemSecrets).unwrap_or_else(|e| panic!("{e}"));
-    let spec = CaptureSpec {
-        id: FeedId(0),
-        plan: plan.captures.remove(0),
-        saved: None,
-        carried: Vec::new(),
-        generation: 0,
-        accept_gap: false,
-    };
-    let mut pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 1 });
+    let mut pipeline = Pipeline::new(PipelineConfig {
+        shard: 0,
+        buffer_limit: 64 << 20,
+        seed: 1,
+        pacing: Pacing::SharedBy(1),
+    });
     let mut postgres = Postgres::with_backlog(transactions, rows_each);
     let mut iggy = Iggy::default();
-    let mut events = vec![Event::Control(FromControl::AddCapture(Box::new(spec)))];
+    let mut events = vec![first_routed_source(CONFIG)];
     let mut commands = Vec::new();
     let mut step = 0;
     while postgres.confirmed < postgres.end {
         step += 1;
         let now = Now { mono: Millis(step), wall: UnixMicros(WALL_CLOCK + step * 1_000) };
-        assert!(step < MAX_STEPS, "the capture is stuck: {:#?}", pipeline.captures(now));
+        assert!(step < MAX_STEPS, "the capture is stuck at {:#x}", postgres.confirmed);
         measured_step(&mut pipeline, now, &mut events, &mut commands);
         for command in commands.drain(..) {
             events.extend(perform(command, &mut postgres, &mut iggy));
@@ -88,30 +85,30 @@ pub fn drain(transactions: u32, rows_each: u32) {
 fn measured_step(
     pipeline: &mut Pipeline,
     now: Now,
-    events: &mut Vec<Event>,
-    commands: &mut Vec<Command>,
+    events: &mut Vec<Input>,
+    commands: &mut Vec<Output>,
 ) {
-    std::hint::black_box(pipeline.step(now, events, commands));
+    std::hint::black_box(pipeline.advance(now, events.drain(..), commands));
 }
 
 /// Every command succeeds by the next step.
-fn perform(command: Command, postgres: &mut Postgres, iggy: &mut Iggy) -> Option<Event> {
+fn perform(command: Output, postgres: &mut Postgres, iggy: &mut Iggy) -> Option<Input> {
     match command {
-        Command::Connect { conn, .. } => {
+        Output::Connect { conn, .. } => {
             let address: Arc<str> = "sink:8090".into();
             let place = Place { address: address.clone(), peer: address };
-            Some(Event::ConnUp { conn, server_version: "0.9.0".into(), place })
+            Some(Input::ConnUp { conn, server_version: "0.9.0".into(), place })
         }
-        Command::Request { ticket, request, .. } => {
-            Some(Event::Replied { ticket, result: Ok(iggy.reply(request)) })
+        Output::Request { ticket, request, .. } => {
+            Some(Input::replied(ticket, Ok(Answer::Plain(iggy.reply(request)))))
         }
-        Command::Persist { source, generation, .. } => {
-            Some(Event::Persisted { source, generation, result: Ok(()) })
+        Output::Persist { source, generation, .. } => {
+            Some(Input::Persisted { source, generation, result: Ok(()) })
         }
-        Command::Pg { conn, command } => {
-            postgres.perform(command).map(|event| Event::Pg { conn, event })
+        Output::Pg { conn, command } => {
+            postgres.perform(command).map(|event| Input::Pg { conn, event })
         }
-        Command::Control(_) => None,
+        Output::ToControl(_) => None,
         other => panic!("unexpected: {other:?}"),
     }
 }

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use tidegate::batch::{DeltaPiece, Fingerprint, TopicName};
 use tidegate::iggy_wire::Polled;
 use tidegate::iggy_wire::build::{Message, build_record};
-use tidegate::statefile::{FeedState, LastMessage, SourceState};
+use tidegate::statefile::{FeedState, LastMessage, StateFile};
 
 /// Sizes of messages and how many a record holds.
 pub const SHAPES: [Shape; 3] = [
@@ -57,7 +57,7 @@ pub fn polled(bytes: &[u8], shape: Shape) -> Polled {
 }
 
 /// The state of a source with `feeds` partitions.
-pub fn state(feeds: u32) -> SourceState {
+pub fn state(feeds: u32) -> StateFile {
     let feed = |partition: u32| {
         let topic = || TopicName::new("orders", "events");
         let mut feed = FeedState::fresh(topic(), topic(), partition);
@@ -73,12 +73,7 @@ pub fn state(feeds: u32) -> SourceState {
         feed.last = Some(LastMessage { offset: 999_999, fingerprint });
         feed
     };
-    SourceState {
-        source: "orders".into(),
-        shard: 0,
-        generation: 7,
-        saved_at: 1_752_000_000_000_000,
-        feeds: (0..feeds).map(feed).collect(),
-        captures: Vec::new(),
-    }
+    let mut file = StateFile::empty("orders".into(), 0, 7, 1_752_000_000_000_000);
+    file.feeds = (0..feeds).map(feed).collect();
+    file
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::overview::{Overview, SourceOverview};
 use super::report::{ConditionReport, SourceStatusReport, TopicNameReport, source_report};
 use crate::batch::TopicName;
-use crate::shard::snapshot::DestinationSnapshot;
+use crate::shard::snapshot::DestinationReport;
 use crate::time::Now;
 
 /// One row of `/connectors`.
@@ -103,14 +103,14 @@ fn connector_row(source: &SourceOverview) -> ConnectorReport {
 }
 
 fn destination_rows(source: &SourceOverview) -> Vec<ConnectorDestination> {
-    let routed = source.routed.iter().flat_map(|feed| &feed.snapshot.destinations);
+    let routed = source.routed.iter().flat_map(|feed| &feed.report.destinations);
     let routed = routed.map(|shown| ConnectorDestination::Routed(shown.into()));
     let mirrored = mirror_rows(source).into_iter().map(ConnectorDestination::Mirror);
     mirrored.chain(routed).collect()
 }
 
-impl From<&DestinationSnapshot> for RoutedDestination {
-    fn from(shown: &DestinationSnapshot) -> RoutedDestination {
+impl From<&DestinationReport> for RoutedDestination {
+    fn from(shown: &DestinationReport) -> RoutedDestination {
         let counters = shown.counters;
         RoutedDestination {
             topic: (&shown.topic).into(),
@@ -136,7 +136,7 @@ impl From<&DestinationSnapshot> for RoutedDestination {
 fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
     let mut rows: BTreeMap<&TopicName, MirrorDestination> = BTreeMap::new();
     for feed in &source.feeds {
-        let shown = &feed.snapshot;
+        let shown = &feed.report;
         let row = rows.entry(&shown.downstream).or_insert_with(|| MirrorDestination {
             topic: (&shown.downstream).into(),
             ..MirrorDestination::default()
@@ -154,17 +154,16 @@ fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{
-        TestAggregator, at, capture, condition, info, info_of, running, shard,
-    };
+    use super::super::fixture::{at, capture, condition, info, info_of, running, shard};
     use super::*;
+    use crate::admin::derive::Aggregator;
     use crate::status::Status;
 
     #[test]
     fn a_source_is_listed_with_the_topics_it_writes_to() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders", "audit"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders", "audit"]));
         let feeds = vec![running("orders", 0, 7), running("orders", 1, 5)];
-        let view = Overview::from(&aggregator.derive(at(1), vec![shard(0, 1, feeds)], Vec::new()));
+        let view = aggregator.derive(at(1), vec![shard(0, 1, feeds)], Vec::new());
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!((&rows[0]["key"], &rows[0]["messages"]), (&"orders".into(), &12.into()));
         assert_eq!((&rows[0]["destinations"], &rows[1]["destinations"]), (&1.into(), &0.into()));
@@ -180,10 +179,10 @@ mod tests {
     }
     #[test]
     fn a_capture_lists_its_destinations_with_what_keeps_them() {
-        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = Aggregator::new(info_of(1, &[], &["shop"]));
         let mut snapshot = shard(0, 1, Vec::new());
-        snapshot.captures = vec![capture("shop", condition(Status::Running, "", 1))];
-        let view = Overview::from(&aggregator.derive(at(1), vec![snapshot], Vec::new()));
+        snapshot.routed = vec![capture("shop", condition(Status::Running, "", 1))];
+        let view = aggregator.derive(at(1), vec![snapshot], Vec::new());
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!(
             (&rows[0]["kind"], &rows[0]["type"]),

@@ -18,7 +18,7 @@ use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::snapshot::{
-    FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
+    FeedReport, LagTimes, RoutedReport, ShardFigures, ShardReport, SourceFinding,
 };
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
@@ -96,7 +96,7 @@ impl Aggregator {
     pub(super) fn derive(
         &mut self,
         now: Now,
-        mut statuses: Vec<ShardStatus>,
+        mut statuses: Vec<ShardReport>,
         findings: Vec<SourceFinding>,
     ) -> Overview {
         let clusters = self.cluster_reports(now, &mut statuses);
@@ -107,31 +107,28 @@ impl Aggregator {
         let mut all_offsets = Vec::new();
         let mut all_readiness = Vec::new();
         let mut all_lag_times = LagTimes::default();
-        let mut all_lags = HashMap::new();
         let mut all_unstarted = Vec::new();
         let mut all_losses = Vec::new();
         for status in statuses {
-            let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, .. } = status;
+            let ShardReport { figures, feeds, offsets, routed, lag_times, .. } = status;
             for (key, bottleneck) in status.bottlenecks {
                 let shown = &mut sources.entry(&key).bottleneck;
                 *shown = Some(shown.map_or(bottleneck, |other| other.min(bottleneck)));
             }
             all_unstarted.extend(status.unstarted);
             all_losses.extend(status.losses);
-            all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             all_offsets.extend(offsets.figures);
             all_readiness.extend(offsets.readiness);
-            let number = snapshot.shard;
-            let feeds = std::mem::take(&mut snapshot.feeds);
-            shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
+            let number = figures.shard;
+            shards.insert(number, self.derive_shard(now, figures, feeds.len(), routed.len()));
             for feed in feeds {
                 let source = sources.entry(&feed.source);
                 source.feeds.push(self.derive_feed(now, number, feed, source.info.is_shared));
             }
             for feed in routed {
                 let view = self.derive_routed(now, number, feed);
-                let source = sources.entry(&view.snapshot.source);
+                let source = sources.entry(&view.report.source);
                 source.routed = Some(view);
             }
         }
@@ -152,7 +149,7 @@ impl Aggregator {
             let upstream = clusters.iter().find(|cluster| cluster.key == source.info.from);
             let nodes = upstream.and_then(|cluster| cluster.nodes.as_ref());
             source.lacks_majority = nodes.is_some_and(|nodes| nodes.majority.is_missing());
-            derive_lags(source, &all_lag_times, &all_lags);
+            derive_lags(source, &all_lag_times);
             source.failover_loss = failover_loss(source, &all_losses);
         }
         let info = self.info.clone();
@@ -174,7 +171,7 @@ impl Aggregator {
     fn cluster_reports(
         &mut self,
         now: Now,
-        statuses: &mut [ShardStatus],
+        statuses: &mut [ShardReport],
     ) -> Vec<ClusterTrafficReport> {
         let Some(first) = statuses.first_mut() else { return Vec::new() };
         let mut traffic = std::mem::take(&mut first.traffic);
@@ -208,7 +205,7 @@ impl Aggregator {
     fn derive_shard(
         &mut self,
         now: Now,
-        mut latest: ShardSnapshot,
+        mut latest: ShardFigures,
         feeds: usize,
         captures: usize,
     ) -> ShardView {
@@ -236,39 +233,39 @@ impl Aggregator {
         &mut self,
         now: Now,
         shard: u16,
-        snapshot: FeedSnapshot,
+        report: FeedReport,
         is_shared: bool,
     ) -> FeedView {
-        let source = self.sources.entry(snapshot.source.clone()).or_insert_with(SourceMemory::new);
-        let feed = self.feeds.entry(FeedKey::of(&snapshot)).or_insert_with(FeedMemory::new);
+        let source = self.sources.entry(report.source.clone()).or_insert_with(SourceMemory::new);
+        let feed = self.feeds.entry(FeedKey::of(&report)).or_insert_with(FeedMemory::new);
         // The counters with which a partition arrives are the work of its former owners.
         if is_shared && feed.is_here.replace(true).is_none() {
-            feed.high = Totals::of(&snapshot);
+            feed.high = Totals::of(&report);
         }
-        source.totals.grow(&mut feed.high, Totals::of(&snapshot));
+        source.totals.grow(&mut feed.high, Totals::of(&report));
         feed.seen_at = now.mono;
-        feed.history.note(&snapshot.condition);
-        let counters = snapshot.counters;
+        feed.history.note(&report.condition);
+        let counters = report.counters;
         let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
-        FeedView { shard, rates, history: feed.history.to_vec(), snapshot }
+        FeedView { shard, rates, history: feed.history.to_vec(), report }
     }
 
-    fn derive_routed(&mut self, now: Now, shard: u16, mut snapshot: RoutedSnapshot) -> RoutedView {
-        let source = self.sources.entry(snapshot.source.clone()).or_insert_with(SourceMemory::new);
-        let feed = self.routed.entry(snapshot.source.clone()).or_default();
-        source.totals.grow(&mut feed.high, Totals::of_routed(&snapshot));
-        if let Some(slot) = &mut snapshot.status.slot {
+    fn derive_routed(&mut self, now: Now, shard: u16, mut report: RoutedReport) -> RoutedView {
+        let source = self.sources.entry(report.source.clone()).or_insert_with(SourceMemory::new);
+        let feed = self.routed.entry(report.source.clone()).or_default();
+        source.totals.grow(&mut feed.high, Totals::of_routed(&report));
+        if let Some(slot) = &mut report.status.slot {
             slot.stream = feed.stream.note(slot.stream);
         }
-        feed.blocked.apply(now, &mut snapshot);
-        let counters = snapshot.counters;
+        feed.blocked.apply(now, &mut report);
+        let counters = report.counters;
         let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
-        RoutedView { shard, rates, waiting_since: feed.waiting.note(now, &snapshot), snapshot }
+        RoutedView { shard, rates, waiting_since: feed.waiting.note(now, &report), report }
     }
 
     fn derive_source(&mut self, now: Now, view: &mut SourceOverview) {
         view.feeds.sort_by(|a, b| {
-            let (a, b) = (&a.snapshot, &b.snapshot);
+            let (a, b) = (&a.report, &b.report);
             a.upstream.cmp(&b.upstream).then(a.partition.cmp(&b.partition))
         });
         let memory = self.sources.entry(view.info.key.clone()).or_insert_with(SourceMemory::new);
@@ -334,7 +331,7 @@ impl SourceList {
     }
 
     /// The first status carries the ledgers and the counts of dead letters of all sources.
-    fn take_ledgers(&mut self, statuses: &mut [ShardStatus]) {
+    fn take_ledgers(&mut self, statuses: &mut [ShardReport]) {
         let Some(first) = statuses.first_mut() else { return };
         for source in &mut self.list {
             source.ledger = first.ledgers.remove(&source.info.key);
@@ -379,19 +376,14 @@ impl SourceList {
 }
 
 /// Sets the lag of each feed and of the whole source.
-fn derive_lags(
-    source: &mut SourceOverview,
-    times: &LagTimes,
-    by_feed: &HashMap<FeedId, LagFigures>,
-) {
+fn derive_lags(source: &mut SourceOverview, times: &LagTimes) {
     let is_complete = has_all_topics(source, 0);
     source.lag_as_of = times.of(&source.info.key).filter(|_| is_complete);
     let is_supported = |lag: &LagFigures| !source.lacks_majority || *lag != LagFigures::CAUGHT_UP;
-    let lags = source.feeds.iter().map(|it| by_feed.get(&it.snapshot.id).copied());
+    let lags = source.feeds.iter().map(|it| it.report.lag);
     source.feed_lags = lags.map(|lag| lag.filter(is_supported).unwrap_or_default()).collect();
     let mut feeds = source.feeds.iter().zip(&source.feed_lags);
-    source.unstarted.is_partial |=
-        feeds.any(|(it, lag)| !it.snapshot.knows_end && lag.age.is_none());
+    source.unstarted.is_partial |= feeds.any(|(it, lag)| !it.report.knows_end && lag.age.is_none());
     let parts: Vec<_> = source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
     source.lag = LagFigures::total(&parts, is_complete && source.counts_everything());
 }
@@ -399,7 +391,7 @@ fn derive_lags(
 /// Whether all topics of a mirror have feeds, apart from `excused` ones. Otherwise its lag leaves a
 /// topic out. In a group, each topic must have units, and this member's units must have feeds.
 fn has_all_topics(source: &SourceOverview, excused: usize) -> bool {
-    let topics = source.feeds.iter().map(|it| (&it.snapshot.upstream, &it.snapshot.downstream));
+    let topics = source.feeds.iter().map(|it| (&it.report.upstream, &it.report.downstream));
     let topics: BTreeSet<_> = topics.collect();
     let copied: BTreeSet<_> = topics.iter().map(|(upstream, _)| *upstream).collect();
     // A topic that a pattern matches is known only by its feeds or by a finding.
@@ -439,8 +431,7 @@ fn not_reported(source: &ConfiguredSource) -> Condition {
         true => "no partition has been found yet",
         false => "the source has not reported yet",
     };
-    let reason::Reason { code, status, advice } = reason::DISCOVERING;
-    Condition { status, reason: code, detail: detail.into(), advice, since: 0 }
+    Condition::new((reason::DISCOVERING, detail.into()), 0)
 }
 
 /// The worst condition of a source, and its subject. The oldest wins a tie, except that a source
@@ -455,7 +446,7 @@ fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
     let subject = match place.checked_sub(source.findings.len()) {
         _ if condition.status == Status::Running => None,
         None => Some(source.findings[place].subject()),
-        Some(place) => source.feeds.get(place).map(|feed| feed.snapshot.subject()),
+        Some(place) => source.feeds.get(place).map(|feed| feed.report.subject()),
     };
     Some((condition.clone(), subject.unwrap_or_default()))
 }
@@ -474,19 +465,20 @@ fn severity(status: Status) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::super::fixture::{
-        TestAggregator, at, capture, condition, feed, finding, info, info_of, running, shard,
+        at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::ledger::Rates;
     use super::*;
-    use crate::admin::{SourceView, View};
+    use crate::admin::derive::Aggregator;
+    use crate::admin::overview::{Overview, SourceOverview};
 
-    fn source_of(view: &View) -> &SourceView {
+    fn source_of(view: &Overview) -> &SourceOverview {
         view.sources.first().expect("one source is planned")
     }
 
     #[test]
     fn a_source_without_feeds_is_starting_not_running() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let view = aggregator.derive(at(0), Vec::new(), Vec::new());
         let source = source_of(&view);
         assert_eq!(source.condition.status, Status::Starting);
@@ -496,7 +488,7 @@ mod tests {
 
     #[test]
     fn the_worst_part_names_the_source_and_the_longest_standing_wins() {
-        let mut aggregator = TestAggregator::new(info(2, &["orders"]));
+        let mut aggregator = Aggregator::new(info(2, &["orders"]));
         let bad = |partition, since| {
             feed("orders", partition, condition(Status::Error, "diverged", since))
         };
@@ -508,7 +500,7 @@ mod tests {
         let source = source_of(&view);
         assert_eq!((source.condition.status, source.condition.reason), (Status::Error, "diverged"));
         assert_eq!(source.subject, "orders/events partition 1");
-        let partitions: Vec<u32> = source.feeds.iter().map(|f| f.snapshot.partition).collect();
+        let partitions: Vec<u32> = source.feeds.iter().map(|f| f.report.partition).collect();
         assert_eq!(partitions, [0, 1, 2, 3], "feeds of all shards, in order");
         assert_eq!(source.feeds.last().map(|feed| feed.shard), Some(1));
         assert_eq!(source.lag_messages(), Some(400));
@@ -523,7 +515,7 @@ mod tests {
             feed.lag_messages = 0;
             feed
         };
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let view = aggregator.derive(at(10), vec![shard(0, 1, vec![unheard(0)])], Vec::new());
         assert_eq!(source_of(&view).lag_messages(), None, "not 0, as if it were caught up");
         let feeds = vec![unheard(0), running("orders", 1, 0)];
@@ -534,11 +526,10 @@ mod tests {
     #[test]
     fn a_lag_is_as_old_as_its_oldest_part_and_undated_while_a_part_is_missing() {
         let as_of = |topics, times: [Option<u64>; 2]| {
-            let mut daemon = DaemonFacts::from(&info(2, &["orders"]));
+            let mut daemon = info(2, &["orders"]);
             daemon.sources[0].topics = topics;
             let statuses = [0, 1].map(|n: u16| {
-                let mut status =
-                    ShardStatus::from(shard(n, 1, vec![running("orders", n.into(), 0)]));
+                let mut status = shard(n, 1, vec![running("orders", n.into(), 0)]);
                 status.lag_times.add("orders".into(), times[usize::from(n)]);
                 status
             });
@@ -553,9 +544,9 @@ mod tests {
     fn a_discovered_topic_without_feeds_makes_a_zero_lag_unknown() {
         let is_zero = |topic, reason| {
             let feed = running("orders", 0, 0);
-            let mut status = ShardStatus::from(shard(0, 1, vec![feed.clone()]));
-            status.lags.insert(feed.id, LagFigures::CAUGHT_UP);
-            let mut aggregator = Aggregator::new(DaemonFacts::from(&info(1, &["orders"])));
+            let mut status = shard(0, 1, vec![feed.clone()]);
+            status.feeds[0].lag = Some(LagFigures::CAUGHT_UP);
+            let mut aggregator = Aggregator::new(info(1, &["orders"]));
             let view =
                 aggregator.derive(at(1), vec![status], vec![finding("orders", topic, reason)]);
             view.sources[0].lag == LagFigures::CAUGHT_UP
@@ -566,7 +557,7 @@ mod tests {
 
     #[test]
     fn a_finding_alone_keeps_a_source_from_running() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let feeds = vec![running("orders", 0, 1)];
         let findings = vec![finding("orders", Some("audit"), "missing_upstream")];
         let view = aggregator.derive(at(3), vec![shard(0, 1, feeds)], findings);
@@ -576,7 +567,7 @@ mod tests {
 
     #[test]
     fn feeds_taking_turns_in_an_outage_do_not_restart_its_clock() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let down = |p, since| feed("orders", p, condition(Status::Degraded, "unreachable", since));
         let mut since = Vec::new();
         for (second, feeds) in [
@@ -602,7 +593,7 @@ mod tests {
 
     #[test]
     fn totals_survive_a_feed_that_leaves_and_returns_under_another_id() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let mut totals = Vec::new();
         let mut returned = running("orders", 0, 120);
         returned.id = FeedId(99);
@@ -617,7 +608,7 @@ mod tests {
 
     #[test]
     fn feed_rates_come_from_successive_snapshots() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let mut rate = 0.0;
         for second in 0..=20 {
             let feeds = vec![running("orders", 0, 1_000_000 + second * 50)];
@@ -629,7 +620,7 @@ mod tests {
 
     #[test]
     fn a_shard_whose_turns_stand_still_is_not_live() {
-        let mut aggregator = TestAggregator::new(info(2, &["orders"]));
+        let mut aggregator = Aggregator::new(info(2, &["orders"]));
         let mut live = |second, turns: [u64; 2]| -> Vec<bool> {
             let shards = vec![shard(0, turns[0], Vec::new()), shard(1, turns[1], Vec::new())];
             let view = aggregator.derive(at(second), shards, Vec::new());
@@ -647,27 +638,27 @@ mod tests {
 
     #[test]
     fn a_capture_is_its_source() {
-        let mut aggregator = TestAggregator::new(info_of(1, &["orders"], &["shop", "late"]));
+        let mut aggregator = Aggregator::new(info_of(1, &["orders"], &["shop", "late"]));
         let down = condition(Status::Degraded, "upstream_unreachable", 2);
         let mut snapshot = shard(0, 1, vec![running("orders", 0, 1)]);
-        snapshot.captures = vec![capture("shop", down.clone())];
+        snapshot.routed = vec![capture("shop", down.clone())];
         let view = aggregator.derive(at(3), vec![snapshot], Vec::new());
         let [orders, shop, late] = &view.sources[..] else { panic!("{:?}", view.sources) };
         assert_eq!(orders.condition.status, Status::Running);
         assert_eq!((&shop.condition, shop.subject.as_str()), (&down, ""));
         assert_eq!((shop.totals.messages, shop.totals.errors), (500, 3));
         assert_eq!(shop.history.len(), 1);
-        assert_eq!((late.condition.status, late.capture.is_some()), (Status::Starting, false));
+        assert_eq!((late.condition.status, late.routed.is_some()), (Status::Starting, false));
         assert!(late.condition.detail.contains("has not reported"), "{}", late.condition.detail);
-        let shard = view.shards.first().and_then(|s| s.latest.as_ref().map(|l| (s, l)));
-        assert!(shard.is_some_and(|(s, l)| s.captures == 1 && l.captures.is_empty()));
+        let shard = view.shards.first();
+        assert!(shard.is_some_and(|shard| shard.captures == 1 && shard.latest.is_some()));
     }
 
     #[test]
     fn a_finding_about_a_capture_outweighs_what_it_says_itself() {
-        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = Aggregator::new(info_of(1, &[], &["shop"]));
         let mut snapshot = shard(0, 1, Vec::new());
-        snapshot.captures = vec![capture("shop", condition(Status::Running, "", 1))];
+        snapshot.routed = vec![capture("shop", condition(Status::Running, "", 1))];
         let findings = vec![finding("shop", None, "buffers_short")];
         let view = aggregator.derive(at(3), vec![snapshot], findings);
         assert_eq!(source_of(&view).condition.reason, "buffers_short");
@@ -675,16 +666,16 @@ mod tests {
 
     #[test]
     fn rates_of_a_capture_come_from_successive_snapshots() {
-        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = Aggregator::new(info_of(1, &[], &["shop"]));
         let mut rates = Default::default();
         for second in 0..=20 {
             let mut shop = capture("shop", condition(Status::Running, "", 1));
             shop.counters.messages = 1_000 + second * 30;
             shop.counters.bytes = second * 600;
             let mut snapshot = shard(0, second, Vec::new());
-            snapshot.captures = vec![shop];
+            snapshot.routed = vec![shop];
             let view = aggregator.derive(at(second), vec![snapshot], Vec::new());
-            rates = source_of(&view).capture.as_ref().map(|c| c.rates).unwrap_or_default();
+            rates = source_of(&view).routed.as_ref().map(|c| c.rates).unwrap_or_default();
         }
         let expected = Rates { messages_per_second: 30.0, bytes_per_second: 600.0 };
         assert_eq!(rates, expected);
@@ -692,7 +683,7 @@ mod tests {
 
     #[test]
     fn a_source_outside_the_plan_is_shown_not_dropped() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let feeds = vec![running("extra", 0, 5)];
         let view = aggregator.derive(at(1), vec![shard(0, 1, feeds)], Vec::new());
         let keys: Vec<&str> = view.sources.iter().map(|source| &*source.info.key).collect();

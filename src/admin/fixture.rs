@@ -1,18 +1,21 @@
-//! Snapshot fixtures for tests.
+//! Status reports for tests.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::metrics::{Exposition, TextFormat};
+use super::overview::{ConfiguredSource, DaemonFacts, Overview};
 use super::process::ProcessUsage;
-use super::{DaemonInfo, SourceInfo, SourceKind, View};
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
+use crate::config::Capabilities;
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{
-    CaptureSnapshot, DestinationSnapshot, FeedSnapshot, LsnGap, ProducerCounters, Rejection,
-    ShardSnapshot, SourceFinding, StreamCounters, Watch,
+    DestinationReport, FeedReport, LsnGap, ProducerCounters, Rejection, RoutedReport, ShardFigures,
+    ShardReport, SourceFinding, SourceStatus, StreamCounters, Watch,
 };
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
+use crate::status::slot::SlotStatus;
+use crate::status::template::{Audience, ConditionAdvice, Definition};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -22,35 +25,36 @@ pub(crate) fn at(seconds: u64) -> Now {
     Now { mono: Millis(seconds * 1_000), wall: UnixMicros(START + seconds * 1_000_000) }
 }
 
-pub(super) fn info(shards: u16, mirrors: &[&str]) -> DaemonInfo {
+pub(super) fn info(shards: u16, mirrors: &[&str]) -> DaemonFacts {
     info_of(shards, mirrors, &[])
 }
 
-pub(super) fn info_of(shards: u16, mirrors: &[&str], captures: &[&str]) -> DaemonInfo {
-    let mirrors = mirrors.iter().map(|key| SourceInfo {
-        key: (*key).into(),
-        kind: SourceKind::Iggy,
+pub(super) fn info_of(shards: u16, mirrors: &[&str], captures: &[&str]) -> DaemonFacts {
+    let mirrors = mirrors.iter().map(|key| ConfiguredSource {
         from: "east".into(),
         to: "west".into(),
         guarantee: "exactly_once",
+        ..ConfiguredSource::new((*key).into())
     });
-    let captures = captures.iter().map(|key| SourceInfo {
-        key: (*key).into(),
-        kind: SourceKind::PostgresCdc,
+    let captures = captures.iter().map(|key| ConfiguredSource {
+        kind: "postgres_cdc",
+        capabilities: Capabilities::CAPTURE,
         from: "postgresql://tidegate@db1:5432/shop_db".into(),
         to: "west".into(),
         guarantee: "at_least_once",
+        ..ConfiguredSource::new((*key).into())
     });
-    DaemonInfo {
+    DaemonFacts {
         version: "1.2.3",
         pid: 77,
         started_at: START,
         shards,
         sources: mirrors.chain(captures).collect(),
+        ..DaemonFacts::default()
     }
 }
 
-pub(super) fn scrape(view: View, second: u64, format: TextFormat) -> String {
+pub(super) fn scrape(view: Overview, second: u64, format: TextFormat) -> String {
     let process = ProcessUsage { resident_bytes: Some(7), ..ProcessUsage::default() };
     let exposition = Exposition::new(Arc::new(view), at(second), process);
     exposition.render(format).expect("a string takes everything")
@@ -58,12 +62,15 @@ pub(super) fn scrape(view: View, second: u64, format: TextFormat) -> String {
 
 pub(crate) fn condition(status: Status, reason: &'static str, since_seconds: u64) -> Condition {
     let detail = if reason.is_empty() { String::new() } else { format!("seen: {reason}") };
-    let advice = if reason.is_empty() { "" } else { "look at it" };
+    let advice = ConditionAdvice::OfReason(match reason {
+        "" => &Definition { cause: "", remedies: &[] },
+        _ => &Definition { cause: "", remedies: &[(Audience::Every, "look at it")] },
+    });
     Condition { status, reason, detail, advice, since: START + since_seconds * 1_000_000 }
 }
 
-pub(crate) fn feed(source: &str, partition: u32, condition: Condition) -> FeedSnapshot {
-    FeedSnapshot {
+pub(crate) fn feed(source: &str, partition: u32, condition: Condition) -> FeedReport {
+    FeedReport {
         id: FeedId(partition),
         source: source.into(),
         upstream: TopicName::new("orders", "events"),
@@ -87,10 +94,15 @@ pub(crate) fn feed(source: &str, partition: u32, condition: Condition) -> FeedSn
         sends: 1,
         sent_records: 7,
         round_trip: Some(Duration::from_millis(80)),
+        offset_map: None,
+        stop_cause: None,
+        end_seen_at: None,
+        copy_verdict: None,
+        lag: None,
     }
 }
 
-pub(super) fn running(source: &str, partition: u32, messages: u64) -> FeedSnapshot {
+pub(super) fn running(source: &str, partition: u32, messages: u64) -> FeedReport {
     let mut feed = feed(source, partition, condition(Status::Running, "", 1));
     feed.counters.messages = messages;
     feed.counters.bytes = messages * 100;
@@ -98,13 +110,10 @@ pub(super) fn running(source: &str, partition: u32, messages: u64) -> FeedSnapsh
 }
 
 /// A capture in which no two figures are the same.
-pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
-    let mut snapshot = CaptureSnapshot {
-        id: FeedId(1_000),
-        source: source.into(),
+pub(crate) fn capture(source: &str, condition: Condition) -> RoutedReport {
+    let slot = SlotStatus {
         slot: format!("tidegate_{source}").into(),
         database: format!("{source}_db").into(),
-        condition,
         position: 0x1000,
         position_rows: 3,
         durable_position: 0xf00,
@@ -113,9 +122,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         upstream_end: 0x1_0000_3000,
         lag_bytes: 0x1_0000_2000,
         oldest_pending: Some(0x1800),
-        held_by: Some(TopicName::new("commerce", "orders")),
-        pending_batches: 4,
-        pending_bytes: 4_000,
         wal: Some(Watch {
             wal_end: Lsn(0x1_0000_3000),
             retained: 9_000,
@@ -125,7 +131,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
             invalid: None,
             oldest: None,
         }),
-        counters: Default::default(),
         stream: StreamCounters {
             transactions: 15,
             repeated_transactions: 14,
@@ -135,6 +140,35 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         },
         without_payload: 17,
         odd_values: 18,
+        gaps: vec![LsnGap { first: 0x10, last: 0x20, found_at: START, why: "gone".to_owned() }],
+        transactions: 40,
+        gap_count: 1,
+        snapshots: Vec::new(),
+        wal_headroom: None,
+    };
+    let status = SourceStatus {
+        lag_messages: None,
+        files: None,
+        can_abandon: true,
+        gaps: None,
+        loss_meanwhile: None,
+        position: Lsn(slot.position).to_string(),
+        durable_position: Lsn(slot.durable_position).to_string(),
+        slot: Some(slot),
+    };
+    let mut snapshot = RoutedReport {
+        status,
+        restart_may_repeat: false,
+        outcomes: Default::default(),
+        rules: Default::default(),
+        topics_acking_from_memory: Vec::new(),
+        id: FeedId(1_000),
+        source: source.into(),
+        condition,
+        held_by: Some(TopicName::new("commerce", "orders")),
+        pending_batches: 4,
+        pending_bytes: 4_000,
+        counters: Default::default(),
         stages: Default::default(),
         outlet: ProducerCounters {
             routed: 498,
@@ -144,7 +178,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
             ..ProducerCounters::default()
         },
         destinations: vec![failing_destination(), destination()],
-        gaps: vec![LsnGap { first: 0x10, last: 0x20, found_at: START, why: "gone".to_owned() }],
         last_error: "no answer".into(),
         failures: 9,
         last_abandon_at: START,
@@ -154,8 +187,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
     counters.messages = 500;
     counters.bytes = 50_000;
     counters.errors = 3;
-    counters.transactions = 40;
-    counters.gaps = 1;
     counters.resets = 2;
     let outlet = &mut snapshot.outlet;
     outlet.rejected.rejected[Rejection::Denylist.index()] = 2;
@@ -165,8 +196,12 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
     snapshot
 }
 
-fn failing_destination() -> DestinationSnapshot {
-    let mut shown = DestinationSnapshot {
+pub(crate) fn slot(capture: &mut RoutedReport) -> &mut SlotStatus {
+    capture.status.slot.as_mut().expect("a capture")
+}
+
+fn failing_destination() -> DestinationReport {
+    let mut shown = DestinationReport {
         topic: TopicName::new("commerce", "orders"),
         partitions: Some(4),
         state: "circuit_open",
@@ -187,8 +222,8 @@ fn failing_destination() -> DestinationSnapshot {
     shown
 }
 
-fn destination() -> DestinationSnapshot {
-    let mut shown = DestinationSnapshot {
+fn destination() -> DestinationReport {
+    let mut shown = DestinationReport {
         topic: TopicName::new("commerce", "audit"),
         partitions: None,
         state: "ready",
@@ -209,8 +244,8 @@ fn destination() -> DestinationSnapshot {
     shown
 }
 
-pub(crate) fn shard(number: u16, turns: u64, feeds: Vec<FeedSnapshot>) -> ShardSnapshot {
-    ShardSnapshot {
+pub(crate) fn shard(number: u16, turns: u64, feeds: Vec<FeedReport>) -> ShardReport {
+    let figures = ShardFigures {
         shard: number,
         taken_at: START,
         loop_turns: turns,
@@ -221,9 +256,8 @@ pub(crate) fn shard(number: u16, turns: u64, feeds: Vec<FeedSnapshot>) -> ShardS
         buffer_limit: 65_536,
         saves: turns / 2,
         save_failures: 1,
-        feeds,
-        captures: Vec::new(),
-    }
+    };
+    ShardReport { figures, feeds, ..ShardReport::default() }
 }
 
 pub(super) fn cluster_nodes(majority: Majority) -> ClusterNodes {
@@ -243,23 +277,5 @@ pub(super) fn finding(source: &str, topic: Option<&str>, reason: &'static str) -
         source: source.into(),
         topic: topic.map(|topic| TopicName::new("orders", topic)),
         condition: condition(Status::Degraded, reason, 2),
-    }
-}
-
-/// The aggregator between the released types, so that every test also covers their conversions.
-pub(super) struct TestAggregator(super::derive::Aggregator);
-
-impl TestAggregator {
-    pub fn new(info: DaemonInfo) -> TestAggregator {
-        TestAggregator(super::derive::Aggregator::new((&info).into()))
-    }
-
-    pub fn derive(
-        &mut self,
-        now: Now,
-        shards: Vec<ShardSnapshot>,
-        findings: Vec<SourceFinding>,
-    ) -> View {
-        (&self.0.derive(now, shards.into_iter().map(Into::into).collect(), findings)).into()
     }
 }

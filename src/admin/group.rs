@@ -70,7 +70,7 @@ impl Share {
         let mut missing: BTreeMap<_, usize> =
             topics.filter_map(|it| Some((it, *self.by_topic.get(&it.to_string())?))).collect();
         for feed in &source.feeds {
-            if let Some(count) = missing.get_mut(&feed.snapshot.upstream) {
+            if let Some(count) = missing.get_mut(&feed.report.upstream) {
                 *count = count.saturating_sub(1);
             }
         }
@@ -103,8 +103,8 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
 
 /// Unlike a counter, this time tells a new gap from one that has moved here with its unit.
 fn last_gap(source: &SourceOverview) -> u64 {
-    let feeds = source.feeds.iter().flat_map(|feed| &feed.snapshot.gaps).map(|gap| gap.found_at);
-    let slot = source.routed.iter().filter_map(|feed| feed.snapshot.status.slot.as_ref());
+    let feeds = source.feeds.iter().flat_map(|feed| &feed.report.gaps).map(|gap| gap.found_at);
+    let slot = source.routed.iter().filter_map(|feed| feed.report.status.slot.as_ref());
     feeds.chain(slot.flat_map(|slot| &slot.gaps).map(|gap| gap.found_at)).max().unwrap_or(0)
 }
 
@@ -120,7 +120,7 @@ mod tests {
     use super::super::schema::violations;
     use super::super::{DaemonFacts, Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
     use super::*;
-    use crate::shard::snapshot::{FeedSnapshot, ShardStatus, SourceFinding};
+    use crate::shard::snapshot::{FeedReport, ShardReport, SourceFinding};
     use crate::status::Status;
     use crate::status::group::MemberStatus;
 
@@ -129,7 +129,7 @@ mod tests {
 
     impl Rig {
         fn new() -> Rig {
-            let mut daemon = DaemonFacts::from(&info(1, &["orders"]));
+            let mut daemon = info(1, &["orders"]);
             daemon.sources[0].is_shared = true;
             daemon.sources[0].topics = 2;
             Rig(Aggregator::new(daemon), 0)
@@ -153,15 +153,15 @@ mod tests {
         }
 
         /// `/status` and `/metrics` a second later.
-        fn show(&mut self, feeds: Vec<FeedSnapshot>, found: &[SourceFinding]) -> (Value, String) {
+        fn show(&mut self, feeds: Vec<FeedReport>, found: &[SourceFinding]) -> (Value, String) {
             self.1 += 1;
-            let mut status = ShardStatus::from(shard(0, self.1, feeds));
+            let mut status = shard(0, self.1, feeds);
             status.lag_times.add("orders".into(), Some(START));
             let view = self.0.derive(at(self.1), vec![status], found.to_vec());
             let status = serde_json::to_value(status_report(&view, at(self.1))).unwrap();
             let schema: Value = serde_json::from_str(STATUS_SCHEMA).unwrap();
             assert_eq!(violations(&schema, &schema, &status, "$"), Vec::<String>::new());
-            let scrape = Exposition::of(Arc::new(view), at(self.1), ProcessUsage::default());
+            let scrape = Exposition::new(Arc::new(view), at(self.1), ProcessUsage::default());
             (status, scrape.render(TextFormat::Prometheus).unwrap())
         }
     }

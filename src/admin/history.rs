@@ -223,7 +223,7 @@ mod tests {
     fn view(key: &str, second: u64, lag: u64, as_of: u64) -> Overview {
         let mut feed = running(key, 0, 0);
         feed.lag_messages = lag;
-        let mut aggregator = Aggregator::new(DaemonFacts::from(&info(1, &[key])));
+        let mut aggregator = Aggregator::new(info(1, &[key]));
         let mut view = aggregator.derive(at(second), vec![shard(0, 1, vec![feed]).into()], vec![]);
         view.sources[0].lag.age = Some(Duration::ZERO);
         view.sources[0].lag_as_of = Some(at(as_of).wall.0);

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, StreamCounters};
+use crate::shard::snapshot::{FeedReport, RoutedReport, StreamCounters};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
@@ -31,7 +31,7 @@ pub(super) struct FeedKey {
 }
 
 impl FeedKey {
-    pub(super) fn of(feed: &FeedSnapshot) -> FeedKey {
+    pub(super) fn of(feed: &FeedReport) -> FeedKey {
         FeedKey {
             source: feed.source.clone(),
             upstream: feed.upstream.clone(),
@@ -63,7 +63,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    pub(super) fn of(feed: &FeedSnapshot) -> Totals {
+    pub(super) fn of(feed: &FeedReport) -> Totals {
         let c = feed.counters;
         Totals {
             messages: c.messages,
@@ -78,7 +78,7 @@ impl Totals {
     }
 
     /// `gap_messages` stays 0: the number of changes in a gap of a slot is unknown.
-    pub(super) fn of_routed(feed: &RoutedSnapshot) -> Totals {
+    pub(super) fn of_routed(feed: &RoutedReport) -> Totals {
         let c = feed.counters;
         let gaps = feed.status.gap_count().unwrap_or(0);
         let messages = c.messages;
@@ -150,7 +150,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    pub(super) fn note(&mut self, now: Now, feed: &RoutedSnapshot) -> Option<Now> {
+    pub(super) fn note(&mut self, now: Now, feed: &RoutedReport) -> Option<Now> {
         let slot = feed.status.slot.as_ref();
         let waits = slot.map_or(feed.pending_batches > 0, |slot| slot.oldest_pending.is_some());
         let rows = slot.map_or(0, |slot| slot.position_rows);
@@ -276,7 +276,7 @@ impl Peak {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{at, capture, condition};
+    use super::super::fixture::{at, capture, condition, slot};
     use super::*;
 
     #[test]
@@ -347,12 +347,12 @@ mod tests {
             (11, Some(200), 200, 0),
         ] {
             let mut capture = capture("shop", condition(Status::Running, "", second));
-            capture.oldest_pending = oldest;
-            capture.position = position;
-            capture.position_rows = rows;
+            slot(&mut capture).oldest_pending = oldest;
+            slot(&mut capture).position = position;
+            slot(&mut capture).position_rows = rows;
             // Progress of other destinations does not reset the age.
             capture.counters.messages = second;
-            let noted = waiting.note(at(second), &capture.into());
+            let noted = waiting.note(at(second), &capture);
             since.push(noted.map(|since| since.mono.0 / 1_000));
         }
         let expected = [None, Some(2), Some(2), Some(5), Some(5), Some(8), None, Some(11)];
@@ -363,11 +363,8 @@ mod tests {
     fn history_keeps_the_latest_changes_only() {
         let mut history = StatusHistory::new(3);
         let condition = |since| Condition {
-            status: if since % 2 == 0 { Status::Running } else { Status::Degraded },
-            reason: "",
-            detail: String::new(),
-            advice: "",
             since,
+            ..condition(if since % 2 == 0 { Status::Running } else { Status::Degraded }, "", 0)
         };
         for since in [1, 1, 2, 3, 4, 4, 5] {
             history.note(&condition(since));

@@ -12,7 +12,7 @@ use super::fixture::{at, capture, cluster_nodes, condition, info_of, running, sh
 use super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
 use crate::config::TableName;
 use crate::manual;
-use crate::shard::snapshot::ShardStatus;
+use crate::shard::snapshot::ShardReport;
 use crate::status::Status;
 use crate::status::files::FileStatus;
 use crate::status::lag::LagFigures;
@@ -22,11 +22,11 @@ use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 
 /// Without `iggy_api`, whose metrics are those of Iggy's connectors runtime.
 fn full_scrape() -> String {
-    let mut daemon = DaemonFacts::from(&info_of(1, &["orders"], &["shop"]));
+    let mut daemon = info_of(1, &["orders"], &["shop"]);
     daemon.requests.insert("hooks".into(), Arc::default());
     let mut snapshot = shard(0, 3, vec![running("orders", 0, 1)]);
-    snapshot.captures.push(capture("shop", condition(Status::Degraded, "circuit_open", 3)));
-    let mut status = ShardStatus::from(snapshot);
+    snapshot.routed.push(capture("shop", condition(Status::Degraded, "circuit_open", 3)));
+    let mut status = snapshot;
     status.traffic.insert("east".into(), Default::default());
     status.nodes.insert("east".into(), cluster_nodes(Majority::Answers));
     let mut view = Aggregator::new(daemon).derive(at(6), vec![status], Vec::new());
@@ -44,7 +44,7 @@ fn full_scrape() -> String {
     mirror.share = Some(Default::default());
 
     view.sources[1].dead_letters = Some(Default::default());
-    let routed = &mut view.sources[1].routed.as_mut().unwrap().snapshot;
+    let routed = &mut view.sources[1].routed.as_mut().unwrap().report;
     routed.rules = crate::config::rules::tests::file_source("[[rules]]\ndrop = true").rules.clone();
     let status = &mut routed.status;
     status.files =
@@ -60,7 +60,7 @@ fn full_scrape() -> String {
         rows_per_second: Some(1.0),
         eta: time,
     });
-    let scrape = Exposition::of(Arc::new(view), at(6), ProcessUsage::read());
+    let scrape = Exposition::new(Arc::new(view), at(6), ProcessUsage::read());
     scrape.render(TextFormat::Prometheus).unwrap()
 }
 

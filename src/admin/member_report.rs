@@ -97,7 +97,7 @@ fn feed_excerpt(feed: &Value) -> Value {
 fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usize) -> MemberPart {
     let urgency = |at: &usize| {
         let feed = &source.feeds[*at];
-        let status = source.feeds[*at].snapshot.condition.status;
+        let status = source.feeds[*at].report.condition.status;
         (
             status == Status::Error,
             status != Status::Running,
@@ -106,7 +106,7 @@ fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usiz
     };
     let mut feeds: Vec<usize> = (0..source.feeds.len()).collect();
     feeds.sort_by_cached_key(|at| {
-        let feed = &source.feeds[*at].snapshot;
+        let feed = &source.feeds[*at].report;
         std::cmp::Reverse((urgency(at), feed.gaps.len() + feed.repeats.len()))
     });
     let behind = feeds.iter().take_while(|at| urgency(at) != (false, false, 0)).count();

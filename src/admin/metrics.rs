@@ -22,7 +22,7 @@ use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
 use super::process::ProcessUsage;
 use super::routed_metrics::encode_routed;
-use crate::shard::snapshot::ShardSnapshot;
+use crate::shard::snapshot::ShardFigures;
 use crate::status::{Condition, Status};
 use crate::time::Now;
 
@@ -73,7 +73,7 @@ pub struct Exposition {
 
 impl Exposition {
     /// Captures `view` at the time `now`.
-    pub(crate) fn of(view: Arc<Overview>, now: Now, process: ProcessUsage) -> Exposition {
+    pub(crate) fn new(view: Arc<Overview>, now: Now, process: ProcessUsage) -> Exposition {
         Exposition { view, now, process }
     }
 
@@ -129,7 +129,7 @@ impl Exposition {
         out.gauge("tidegate_source_status", "1 for the current status, else 0", status)?;
         let feeds = self.mirrors().flat_map(|source| {
             STATUSES.map(|status| {
-                let is = source.feeds.iter().filter(|f| f.snapshot.condition.status == status);
+                let is = source.feeds.iter().filter(|f| f.report.condition.status == status);
                 ([("source", &*source.info.key), ("status", status.as_str())], is.count() as u64)
             })
         });
@@ -155,7 +155,7 @@ impl Exposition {
         let help = "Uncopied messages of the feed that lags most";
         out.gauge("tidegate_mirror_lag_messages_max", help, largest)?;
         let trips = self.mirrors().filter_map(|source| {
-            let feeds = source.feeds.iter().filter_map(|feed| feed.snapshot.round_trip);
+            let feeds = source.feeds.iter().filter_map(|feed| feed.report.round_trip);
             Some((of_source(source), feeds.max()?))
         });
         let trips: Vec<_> = trips.collect();
@@ -220,10 +220,10 @@ impl Exposition {
             .map(|(label, shard)| ([("shard", label.as_str())], shard.loop_peak_us as f64 / 1e6));
         let help = "Longest iteration of the event loop in the last minute";
         out.gauge("tidegate_shard_loop_max_seconds", help, peaks)?;
-        let rows = |of: fn(&ShardSnapshot) -> u64| {
+        let rows = |of: fn(&ShardFigures) -> u64| {
             shards.iter().map(move |(n, it)| ([("shard", &**n)], it.latest.as_ref().map_or(0, of)))
         };
-        let gauges: [CounterFamily<ShardSnapshot>; 2] = [
+        let gauges: [CounterFamily<ShardFigures>; 2] = [
             ("tidegate_buffered_bytes", "Buffer memory reserved for messages", |s| s.buffered),
             (
                 "tidegate_buffer_limit_bytes",
@@ -234,7 +234,7 @@ impl Exposition {
         for (name, help, of) in gauges {
             out.gauge(name, help, rows(of))?;
         }
-        let counters: [CounterFamily<ShardSnapshot>; 3] = [
+        let counters: [CounterFamily<ShardFigures>; 3] = [
             ("tidegate_shard_loop_turns", "Iterations of the event loop", |s| s.loop_turns),
             ("tidegate_state_saves", "State files written", |s| s.saves),
             ("tidegate_state_save_failures", "Failed state file saves", |s| s.save_failures),
@@ -304,14 +304,13 @@ pub(super) fn encode_usage(process: &ProcessUsage, out: &mut MetricWriter<'_>) -
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::fixture::{
-        TestAggregator, at, condition, feed, finding, info, running, scrape, shard,
-    };
+    use super::super::fixture::{at, condition, feed, finding, info, running, scrape, shard};
     use super::*;
-    use crate::admin::View;
+    use crate::admin::derive::Aggregator;
+    use crate::admin::overview::Overview;
 
-    fn busy_view(partitions: u32) -> View {
-        let mut aggregator = TestAggregator::new(info(2, &["orders", "idle"]));
+    fn busy_view(partitions: u32) -> Overview {
+        let mut aggregator = Aggregator::new(info(2, &["orders", "idle"]));
         let mut feeds: Vec<_> = (0..partitions).map(|p| running("orders", p, 100)).collect();
         feeds.push(feed("orders", partitions, condition(Status::Error, "diverged", 4)));
         let findings = vec![finding("idle", Some("audit"), "missing_upstream")];
@@ -390,7 +389,7 @@ mod tests {
             let counters = samples.filter(|(name, _)| name.contains("_total"));
             counters.map(|(name, value)| (name.to_owned(), value.parse().unwrap())).collect()
         };
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let mut before = BTreeMap::new();
         for (turns, feeds) in [
             (9, vec![running("orders", 0, 50), running("orders", 1, 70)]),

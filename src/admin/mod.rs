@@ -47,9 +47,6 @@ pub(crate) mod tls;
 mod topic_lag;
 mod traffic;
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::admin::*;
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
 pub(crate) use overview::DaemonFacts;
@@ -58,7 +55,6 @@ pub(crate) use process::DROPPED_LOG_LINES;
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};
-pub(crate) use server::start_with;
 pub use server::{AdminServer, start};
 pub use status_cache::StatusCache;
 

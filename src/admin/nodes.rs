@@ -37,7 +37,7 @@ mod tests {
     use super::super::schema::violations;
     use super::super::{DaemonFacts, STATUS_SCHEMA};
     use super::*;
-    use crate::shard::snapshot::ShardStatus;
+    use crate::shard::snapshot::ShardReport;
     use crate::status::failover::FailoverLoss;
     use crate::status::lag::LagFigures;
 
@@ -45,11 +45,11 @@ mod tests {
     fn status_with(majority: Majority) -> Value {
         let mut feed = running("orders", 0, 0);
         feed.lag_messages = 0;
-        let mut status = ShardStatus::from(shard(0, 1, vec![feed.clone()]));
-        status.lags.insert(feed.id, LagFigures::CAUGHT_UP);
+        let mut status = shard(0, 1, vec![feed.clone()]);
+        status.feeds[0].lag = Some(LagFigures::CAUGHT_UP);
         status.losses.push((feed.source, Some(FailoverLoss::since(at(0).mono))));
         status.nodes.insert("east".into(), cluster_nodes(majority));
-        let mut aggregator = Aggregator::new(DaemonFacts::from(&info(1, &["orders"])));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let view = aggregator.derive(at(60), vec![status], Vec::new());
         json!(status_report(&view, at(60)))
     }

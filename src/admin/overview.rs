@@ -20,7 +20,7 @@ use crate::batch::SourceKey;
 use crate::config::{
     Capabilities, Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan,
 };
-use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{FeedReport, RoutedReport, ShardFigures, SourceFinding};
 use crate::status::Condition;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
@@ -239,7 +239,7 @@ pub struct ShardView {
     pub number: u16,
     /// The latest snapshot, without its feeds and captures, which are listed under their sources.
     /// `None` until the shard first reports.
-    pub latest: Option<ShardSnapshot>,
+    pub latest: Option<ShardFigures>,
     /// The number of feeds on the shard.
     pub feeds: usize,
     /// How many routed sources it runs.
@@ -303,8 +303,8 @@ impl SourceOverview {
     /// The condition of each finding and feed.
     pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
         let findings = self.findings.iter().map(|finding| &finding.condition);
-        let feeds = self.feeds.iter().map(|feed| &feed.snapshot.condition);
-        findings.chain(feeds).chain(self.routed.iter().map(|feed| &feed.snapshot.condition))
+        let feeds = self.feeds.iter().map(|feed| &feed.report.condition);
+        findings.chain(feeds).chain(self.routed.iter().map(|feed| &feed.report.condition))
     }
 
     /// The totals in `/status`. Those of a shared source are of the units that are here now.
@@ -312,8 +312,8 @@ impl SourceOverview {
         if self.share.is_none() {
             return self.totals;
         }
-        let feeds = self.feeds.iter().map(|feed| Totals::of(&feed.snapshot));
-        let routed = self.routed.iter().map(|feed| Totals::of_routed(&feed.snapshot));
+        let feeds = self.feeds.iter().map(|feed| Totals::of(&feed.report));
+        let routed = self.routed.iter().map(|feed| Totals::of_routed(&feed.report));
         feeds.chain(routed).fold(Totals::default(), Totals::plus)
     }
 
@@ -323,24 +323,24 @@ impl SourceOverview {
             condition.reason == self.condition.reason
                 && (subject == self.subject || self.subject.is_empty())
         };
-        let mut feeds = self.feeds.iter().map(|feed| &feed.snapshot);
+        let mut feeds = self.feeds.iter().map(|feed| &feed.report);
         let feed = feeds.find(|it| is_worst(&it.condition, it.subject()));
-        let routed = self.routed.as_ref().map(|feed| &feed.snapshot);
+        let routed = self.routed.as_ref().map(|feed| &feed.report);
         let finding = self.findings.iter().find(|it| is_worst(&it.condition, it.subject()));
         if let (None, Some(routed)) = (finding, routed) {
             return routed.advice(&self.info.advisor);
         }
         let names = (finding.map(SourceFinding::names))
-            .or_else(|| feed.map(FeedSnapshot::names))
+            .or_else(|| feed.map(FeedReport::names))
             .unwrap_or_else(|| AdviceNames::of(&self.info.key));
-        self.info.advisor.advise(self.condition.advice, &names)
+        self.info.advisor.advise(&self.condition.advice, &names)
     }
 
     /// The lag summed over the partitions that know theirs. A zero needs all of them.
     pub fn lag_messages(&self) -> Option<u64> {
         let feeds = self.feeds.iter().filter_map(FeedView::lag_messages);
         let sum = feeds.chain(self.unstarted.messages).reduce(u64::saturating_add);
-        let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.snapshot.status.lag_messages));
+        let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.report.status.lag_messages));
         // Patterns may match nothing, or only deleted topics.
         let sum = sum.or(self.lag_as_of.filter(|_| self.info.is_mirror()).map(|_| 0));
         sum.filter(|sum| *sum > 0 || self.counts_everything())
@@ -360,7 +360,7 @@ pub struct FeedView {
     /// The shard that runs the feed.
     pub shard: u16,
     /// Its latest snapshot.
-    pub snapshot: FeedSnapshot,
+    pub report: FeedReport,
     /// Rates over the last ten seconds.
     pub rates: Rates,
     /// Latest changes, oldest first.
@@ -370,7 +370,7 @@ pub struct FeedView {
 impl FeedView {
     /// The number of upstream messages not yet copied; `None` until upstream has been reached.
     pub fn lag_messages(&self) -> Option<u64> {
-        self.snapshot.knows_end.then_some(self.snapshot.lag_messages)
+        self.report.knows_end.then_some(self.report.lag_messages)
     }
 }
 
@@ -379,7 +379,7 @@ impl FeedView {
 pub(crate) struct RoutedView {
     pub shard: u16,
     /// Its counters never fall while the process lives.
-    pub snapshot: RoutedSnapshot,
+    pub report: RoutedReport,
     pub rates: Rates,
     /// Since when batches have been pending without the position moving.
     pub waiting_since: Option<Now>,

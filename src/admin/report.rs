@@ -41,7 +41,7 @@ pub(super) const GAPS_SHOWN: usize = 16;
 #[derive(Clone, Debug, Serialize)]
 pub struct StatusReport {
     daemon: DaemonReport,
-    shards: Vec<ShardReport>,
+    shards: Vec<ShardJson>,
     sources: Vec<SourceStatusReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     clusters: Vec<ClusterTrafficReport>,
@@ -90,7 +90,7 @@ struct DaemonReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct ShardReport {
+struct ShardJson {
     shard: u16,
     live: bool,
     cpu: Option<u16>,
@@ -280,10 +280,10 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
 
 /// Reports whether every source is running. A stuck shard's last snapshot is not trusted.
 pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
-    let of_daemon = |Reason { code, status, advice }, detail, silence: Duration| {
+    let of_daemon = |reason: Reason, detail, silence: Duration| {
         let since = now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0));
-        let condition = Condition { status, reason: code, detail, advice, since };
-        let advice = Advisor::default().advise(advice, &AdviceNames::default());
+        let condition = Condition::new((reason, detail), since);
+        let advice = Advisor::default().advise(reason.advice, &AdviceNames::default());
         let condition = ConditionReport::new(&condition, advice);
         UnreadyReport { source: None, subject: String::new(), condition }
     };
@@ -322,9 +322,9 @@ pub(crate) fn liveness(view: &Overview, now: Now) -> Liveness {
     Liveness { live: view.is_live(now.mono), stuck_shards, hung_disk }
 }
 
-fn shard_report(view: &Overview, shard: &ShardView, now: Now) -> ShardReport {
+fn shard_report(view: &Overview, shard: &ShardView, now: Now) -> ShardJson {
     let latest = shard.latest.as_ref();
-    ShardReport {
+    ShardJson {
         shard: shard.number,
         live: !view.is_stuck(shard, now.mono),
         cpu: latest.and_then(|s| s.cpu),
@@ -353,7 +353,7 @@ pub(super) fn source_report_with(
 ) -> SourceStatusReport {
     let mut feeds_by_status: BTreeMap<&'static str, usize> = BTreeMap::new();
     for feed in &source.feeds {
-        *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
+        *feeds_by_status.entry(feed.report.condition.status.as_str()).or_default() += 1;
     }
     let advisor = &source.info.advisor;
     let feeds = feeds.map(|at| (at, &source.feeds[at]));
@@ -361,7 +361,7 @@ pub(super) fn source_report_with(
     let losses = UnacknowledgedLossReport::all(source);
     let mut capabilities = source.info.capabilities;
     capabilities.can_abandon |=
-        source.routed.as_ref().is_some_and(|it| it.snapshot.status.can_abandon);
+        source.routed.as_ref().is_some_and(|it| it.report.status.can_abandon);
     SourceStatusReport {
         key: source.info.key.to_string(),
         kind: source.info.kind,
@@ -391,7 +391,7 @@ pub(super) fn source_report_with(
         routed: source
             .routed
             .as_ref()
-            .filter(|it| it.snapshot.status.slot.is_none())
+            .filter(|it| it.report.status.slot.is_none())
             .map(|it| RoutedStatusReport::of(it, losses.as_deref(), advisor)),
         losses,
     }
@@ -402,7 +402,7 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
     let rates: Vec<Rates> = feeds.chain(source.routed.iter().map(|c| c.rates)).collect();
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
     let is_mirror = source.info.is_mirror();
-    let slot = source.routed.as_ref().and_then(|it| it.snapshot.status.slot.as_ref());
+    let slot = source.routed.as_ref().and_then(|it| it.report.status.slot.as_ref());
     let mut lag = LagReport::from(source.lag);
     lag.lag_bytes = lag.lag_bytes.or(slot.map(|it| it.lag_bytes));
     let totals = source.reported_totals();
@@ -419,16 +419,16 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
         errors: totals.errors,
         gaps: totals.gaps,
         gap_messages: is_mirror.then_some(totals.gap_messages),
-        gap_records: is_mirror.then(|| source.feeds.iter().map(|it| it.snapshot.gaps.len()).sum()),
+        gap_records: is_mirror.then(|| source.feeds.iter().map(|it| it.report.gaps.len()).sum()),
         resets: totals.resets,
     }
 }
 
 fn feed_report(feed: &FeedView, lag: LagReport, source: &SourceOverview) -> FeedStatusReport {
-    let shown = &feed.snapshot;
+    let shown = &feed.report;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
-    let advice = source.info.advisor.advise(shown.condition.advice, &shown.names());
+    let advice = source.info.advisor.advise(&shown.condition.advice, &shown.names());
     FeedStatusReport {
         upstream: (&shown.upstream).into(),
         downstream: (&shown.downstream).into(),
@@ -499,7 +499,7 @@ impl From<&Change> for ChangeReport {
 
 fn finding_report(finding: &SourceFinding, advisor: &Advisor) -> FindingReport {
     let topic = finding.topic.as_ref().map(TopicNameReport::from);
-    let advice = advisor.advise(finding.condition.advice, &finding.names());
+    let advice = advisor.advise(&finding.condition.advice, &finding.names());
     FindingReport { topic, condition: ConditionReport::new(&finding.condition, advice) }
 }
 
@@ -539,18 +539,19 @@ mod tests {
 
     use super::super::STATUS_SCHEMA;
     use super::super::fixture::{
-        TestAggregator, at, capture, condition, feed, finding, info, info_of, running, shard,
+        at, capture, condition, feed, finding, info, info_of, running, shard, slot,
     };
     use super::super::schema::violations;
     use super::*;
-    use crate::admin::{View, liveness, readiness, status_report};
+    use crate::admin::derive::Aggregator;
+    use crate::admin::overview::Overview;
+    use crate::admin::report::{liveness, readiness, status_report};
 
-    fn busy_view() -> View {
-        let mut aggregator =
-            TestAggregator::new(info_of(2, &["orders", "idle"], &["shop", "late"]));
+    fn busy_view() -> Overview {
+        let mut aggregator = Aggregator::new(info_of(2, &["orders", "idle"], &["shop", "late"]));
         let bad = feed("orders", 1, condition(Status::Error, "diverged", 4));
         let mut first = shard(0, 3, vec![running("orders", 0, 100), bad]);
-        first.captures = vec![capture("shop", condition(Status::Degraded, "circuit_open", 3))];
+        first.routed = vec![capture("shop", condition(Status::Degraded, "circuit_open", 3))];
         let findings = vec![
             finding("orders", Some("audit"), "missing_upstream"),
             finding("idle", None, "unreachable"),
@@ -558,17 +559,16 @@ mod tests {
         aggregator.derive(at(6), vec![first], findings)
     }
 
-    fn status_json(view: &View, now: Now) -> Value {
+    fn status_json(view: &Overview, now: Now) -> Value {
         serde_json::to_value(status_report(view, now)).expect("a report is always JSON")
     }
 
     #[test]
     fn status_follows_its_published_schema() {
         let schema: Value = serde_json::from_str(STATUS_SCHEMA).expect("the schema is JSON");
-        for (view, second) in [
-            (busy_view(), 6),
-            (TestAggregator::new(info(1, &["a"])).derive(at(0), vec![], vec![]), 0),
-        ] {
+        for (view, second) in
+            [(busy_view(), 6), (Aggregator::new(info(1, &["a"])).derive(at(0), vec![], vec![]), 0)]
+        {
             let status = status_json(&view, at(second));
             assert_eq!(violations(&schema, &schema, &status, "$"), Vec::<String>::new());
         }
@@ -667,15 +667,15 @@ mod tests {
     #[test]
     fn what_a_capture_does_not_know_is_null() {
         let mut fresh = capture("shop", condition(Status::Starting, "connecting", 1));
-        fresh.confirmed = 0;
-        fresh.oldest_pending = None;
+        slot(&mut fresh).confirmed = 0;
+        slot(&mut fresh).oldest_pending = None;
         fresh.held_by = None;
-        fresh.wal = None;
+        slot(&mut fresh).wal = None;
         fresh.last_abandon_at = 0;
         let mut snapshot = shard(0, 1, Vec::new());
-        snapshot.captures = vec![fresh];
+        snapshot.routed = vec![fresh];
         let view =
-            TestAggregator::new(info_of(1, &[], &["shop"])).derive(at(1), vec![snapshot], vec![]);
+            Aggregator::new(info_of(1, &[], &["shop"])).derive(at(1), vec![snapshot], vec![]);
         let status = status_json(&view, at(1));
         let schema: Value = serde_json::from_str(STATUS_SCHEMA).expect("the schema is JSON");
         assert_eq!(violations(&schema, &schema, &status, "$"), Vec::<String>::new());
@@ -692,7 +692,7 @@ mod tests {
     fn only_the_latest_gaps_are_listed() {
         let mut many = running("orders", 0, 1);
         many.gaps = (0..200).map(|n| Gap { first: n, last: n, found_at: 0 }).collect();
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let view = aggregator.derive(at(1), vec![shard(0, 1, vec![many])], Vec::new());
         let gaps = status_json(&view, at(1))["sources"][0]["feeds"][0]["recent_gaps"].clone();
         let gaps = gaps.as_array().expect("a list");
@@ -702,7 +702,7 @@ mod tests {
 
     #[test]
     fn ready_means_every_source_runs_on_a_shard_that_turns() {
-        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
         let good = |turns| vec![shard(0, turns, vec![running("orders", 0, 1)])];
         assert!(readiness(&aggregator.derive(at(1), good(1), vec![]), at(1)).ready);
 

@@ -8,7 +8,7 @@ use std::fmt;
 use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{Overview, RoutedView};
 use super::routed_report::{RuleReport, unmatched};
-use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, Stages, Watch};
+use crate::shard::snapshot::{Latency, Rejection, RoutedReport, Stages, Watch};
 use crate::status::files::FileStatus;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::slot::SlotStatus;
@@ -47,10 +47,10 @@ fn encode_requests(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
 type KeyedFeed<'v> = (&'v str, &'v RoutedView);
 
 fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
-    let routed = feeds.iter().map(|(key, c)| (connector(key), c.snapshot.outlet.routed));
+    let routed = feeds.iter().map(|(key, c)| (connector(key), c.report.outlet.routed));
     let help = "Messages acked by the destination they were routed to";
     out.counter("iggy_connector_messages_routed", help, routed)?;
-    let gauges: [CounterFamily<RoutedSnapshot>; 2] = [
+    let gauges: [CounterFamily<RoutedReport>; 2] = [
         ("iggy_connector_destinations_active", "Destination topics that passed admission", |s| {
             u64::from(s.outlet.destinations)
         }),
@@ -61,23 +61,23 @@ fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::R
         ),
     ];
     for (name, help, of) in gauges {
-        out.gauge(name, help, feeds.iter().map(|(key, c)| (connector(key), of(&c.snapshot))))?;
+        out.gauge(name, help, feeds.iter().map(|(key, c)| (connector(key), of(&c.report))))?;
     }
     let rejected = feeds.iter().flat_map(|(key, feed)| {
-        let counts = Rejection::ALL.iter().zip(feed.snapshot.outlet.rejected.rejected);
+        let counts = Rejection::ALL.iter().zip(feed.report.outlet.rejected.rejected);
         counts.map(|(reason, n)| ([("connector_key", *key), ("reason", reason.as_str())], n))
     });
     let help = "Refused messages: cap, denylist, unknown (not on the allowlist), invalid_name, \
                 circuit_open, partition_id_out_of_range or too_large";
     out.counter("iggy_connector_destinations_rejected", help, rejected)?;
     let without = feeds.iter().flat_map(|(key, feed)| {
-        let counts = unmatched(&feed.snapshot).into_iter();
+        let counts = unmatched(&feed.report).into_iter();
         counts.map(|(action, n)| ([("connector_key", *key), ("action", action)], n))
     });
     let help = "Messages without a destination, by action: default, drop or error";
     out.counter("iggy_connector_routing_unmatched", help, without)?;
     let created = feeds.iter().map(|(key, feed)| {
-        let latency = &feed.snapshot.outlet.created;
+        let latency = &feed.report.outlet.created;
         (connector(key), latency.sum.as_secs_f64(), buckets(latency))
     });
     let help = "Time to create a stream and topic";
@@ -85,7 +85,7 @@ fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::R
 }
 
 fn encode_progress(feeds: &[KeyedFeed<'_>], now: Now, out: &mut MetricWriter<'_>) -> fmt::Result {
-    let gauges: [CounterFamily<RoutedSnapshot>; 3] = [
+    let gauges: [CounterFamily<RoutedReport>; 3] = [
         ("tidegate_capture_pending_batches", "Batches that are not fully acked", |s| {
             u64::try_from(s.pending_batches).unwrap_or(u64::MAX)
         }),
@@ -95,10 +95,10 @@ fn encode_progress(feeds: &[KeyedFeed<'_>], now: Now, out: &mut MetricWriter<'_>
         }),
     ];
     for (name, help, of) in gauges {
-        out.gauge(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
+        out.gauge(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.report))))?;
     }
     let stages = feeds.iter().flat_map(|(key, feed)| {
-        let Stages { read, send, save } = &feed.snapshot.stages;
+        let Stages { read, send, save } = &feed.report.stages;
         [("read", read), ("send", send), ("save", save)].map(|(stage, latency)| {
             ([("source", *key), ("stage", stage)], latency.sum.as_secs_f64(), buckets(latency))
         })
@@ -116,7 +116,7 @@ fn encode_progress(feeds: &[KeyedFeed<'_>], now: Now, out: &mut MetricWriter<'_>
 }
 
 fn encode_counters(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
-    let counters: [CounterFamily<RoutedSnapshot>; 6] = [
+    let counters: [CounterFamily<RoutedReport>; 6] = [
         ("tidegate_capture_messages", "Messages acked", |s| s.counters.messages),
         ("tidegate_capture_bytes", "Bytes acked", |s| s.counters.bytes),
         ("tidegate_capture_errors", "Failed operations", |s| s.counters.errors),
@@ -131,28 +131,28 @@ fn encode_counters(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::
         }),
     ];
     for (name, help, of) in counters {
-        out.counter(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
+        out.counter(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.report))))?;
     }
     let gaps =
-        feeds.iter().filter_map(|(key, c)| Some((source(key), c.snapshot.status.gap_count()?)));
+        feeds.iter().filter_map(|(key, c)| Some((source(key), c.report.status.gap_count()?)));
     let help = "Gaps in the delivered messages, including lost MQTT sessions";
     out.counter("tidegate_capture_gaps", help, gaps)?;
     let outcomes = feeds.iter().flat_map(|(key, feed)| {
-        let count = |outcome| feed.snapshot.outcomes.count(outcome);
+        let count = |outcome| feed.report.outcomes.count(outcome);
         MessageOutcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
     });
     let help = "Messages that did not reach their destination as configured, by outcome";
     out.counter("tidegate_message_outcomes", help, outcomes)?;
     let rules = feeds.iter().flat_map(|(key, feed)| {
         let labels = |number: usize| [("source", key.to_string()), ("rule", number.to_string())];
-        RuleReport::all(&feed.snapshot).map(move |it| (labels(it.rule), it.messages))
+        RuleReport::all(&feed.report).map(move |it| (labels(it.rule), it.messages))
     });
     out.counter("tidegate_rule_messages", "Messages that a routing rule has matched", rules)
 }
 
 /// The metrics that only a file source has.
 fn encode_files(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
-    let files = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.files?)));
+    let files = feeds.iter().filter_map(|(key, c)| Some((*key, c.report.status.files?)));
     let rows =
         |of: fn(FileStatus) -> u64| files.clone().map(move |(key, it)| (source(key), of(it)));
     let help = "Files that a file source follows";
@@ -166,7 +166,7 @@ fn encode_files(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Res
 
 /// The metrics that only a source with a replication slot has.
 fn encode_slots(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
-    let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
+    let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.report.status.slot.as_ref()?)));
     super::snapshots::encode(slots.clone(), out)?;
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
     let help = "WAL that the server has written after the capture's position";
@@ -245,23 +245,22 @@ pub(super) fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{
-        TestAggregator, at, capture, condition, info_of, running, scrape, shard,
-    };
+    use super::super::fixture::{at, capture, condition, info_of, running, scrape, shard, slot};
     use super::super::metrics::TextFormat;
     use super::*;
-    use crate::admin::View;
-    use crate::shard::snapshot::CaptureSnapshot;
+    use crate::admin::derive::Aggregator;
+    use crate::admin::overview::Overview;
+    use crate::shard::snapshot::RoutedReport;
     use crate::status::Status;
 
-    fn view_of(captures: Vec<CaptureSnapshot>) -> View {
-        let mut aggregator = TestAggregator::new(info_of(1, &["orders"], &["shop", "late"]));
+    fn view_of(captures: Vec<RoutedReport>) -> Overview {
+        let mut aggregator = Aggregator::new(info_of(1, &["orders"], &["shop", "late"]));
         let mut snapshot = shard(0, 3, vec![running("orders", 0, 1)]);
-        snapshot.captures = captures;
+        snapshot.routed = captures;
         aggregator.derive(at(6), vec![snapshot], Vec::new())
     }
 
-    fn busy() -> CaptureSnapshot {
+    fn busy() -> RoutedReport {
         capture("shop", condition(Status::Degraded, "circuit_open", 3))
     }
 
@@ -375,11 +374,11 @@ mod tests {
     #[test]
     fn the_log_has_no_series_until_the_server_was_asked() {
         let mut fresh = busy();
-        fresh.wal = None;
+        slot(&mut fresh).wal = None;
         let text = scrape(view_of(vec![fresh]), 8, TextFormat::Prometheus);
         assert!(!text.contains("tidegate_capture_wal_status{"), "{text}");
         let mut unlimited = busy();
-        unlimited.wal = unlimited.wal.map(|wal| Watch { safe_wal_size: None, ..wal });
+        slot(&mut unlimited).wal.as_mut().unwrap().safe_wal_size = None;
         let text = scrape(view_of(vec![unlimited]), 8, TextFormat::Prometheus);
         assert!(text.contains("tidegate_capture_wal_retained_bytes{"), "{text}");
         assert!(!text.contains("tidegate_capture_wal_safe_bytes{"), "{text}");

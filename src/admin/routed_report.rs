@@ -10,7 +10,7 @@ use super::overview::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicNameReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{LsnGap, Rejection, RoutedSnapshot};
+use crate::shard::snapshot::{LsnGap, Rejection, RoutedReport};
 use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::files::FileStatus;
 use crate::status::outcomes::{MessageOutcome, OutcomeCount};
@@ -127,7 +127,7 @@ pub(super) struct RuleReport {
 }
 
 impl RuleReport {
-    pub fn all(shown: &RoutedSnapshot) -> impl Iterator<Item = RuleReport> {
+    pub fn all(shown: &RoutedReport) -> impl Iterator<Item = RuleReport> {
         shown.rules.written().iter().enumerate().map(|(index, rule)| RuleReport {
             rule: index + 1,
             action: rule.action(),
@@ -152,7 +152,7 @@ impl OutcomeReport {
     /// The lost messages are those of the unacknowledged `losses`, if these are known. The other
     /// outcomes count from the source's start.
     fn all(
-        shown: &RoutedSnapshot,
+        shown: &RoutedReport,
         losses: Option<&[UnacknowledgedLossReport]>,
         advisor: &Advisor,
     ) -> Vec<OutcomeReport> {
@@ -195,7 +195,7 @@ impl RoutedStatusReport {
         losses: Option<&[UnacknowledgedLossReport]>,
         advisor: &Advisor,
     ) -> RoutedStatusReport {
-        let shown = &view.snapshot;
+        let shown = &view.report;
         RoutedStatusReport {
             shard: view.shard,
             condition: ConditionReport::new(&shown.condition, shown.advice(advisor)),
@@ -232,7 +232,7 @@ impl SlotStatusReport {
         losses: Option<&[UnacknowledgedLossReport]>,
         advisor: &Advisor,
     ) -> Option<SlotStatusReport> {
-        let slot = view.snapshot.status.slot.as_ref()?;
+        let slot = view.report.status.slot.as_ref()?;
         let older = slot.gaps.len().saturating_sub(GAPS_SHOWN);
         Some(SlotStatusReport {
             slot: slot.slot.to_string(),
@@ -246,7 +246,7 @@ impl SlotStatusReport {
             transactions: slot.transactions,
             gaps: slot.gap_count,
             recent_gaps: slot.gaps.iter().skip(older).map(SlotGapReport::from).collect(),
-            last_abandon_at: Some(view.snapshot.last_abandon_at).filter(|at| *at != 0).map(rfc3339),
+            last_abandon_at: Some(view.report.last_abandon_at).filter(|at| *at != 0).map(rfc3339),
             stream: stream_report(slot),
             snapshots: SnapshotsReport::of(&slot.snapshots),
         })
@@ -291,7 +291,7 @@ fn stream_report(shown: &SlotStatus) -> StreamReport {
     }
 }
 
-fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
+fn routing_report(shown: &RoutedReport) -> RoutingReport {
     let outlet = &shown.outlet;
     let rejected = Rejection::ALL.iter().zip(outlet.rejected.rejected);
     RoutingReport {
@@ -307,7 +307,7 @@ fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
 }
 
 /// Counts of unmatched messages, by the action taken.
-pub(super) fn unmatched(shown: &RoutedSnapshot) -> [(&'static str, u64); 3] {
+pub(super) fn unmatched(shown: &RoutedReport) -> [(&'static str, u64); 3] {
     let counters = &shown.outlet.rejected;
     [
         ("default", counters.unmatched_default),

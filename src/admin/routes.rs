@@ -11,8 +11,10 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, Request, State};
-use axum::http::header::{ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::header::{HeaderValue, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{
+    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
+    X_CONTENT_TYPE_OPTIONS,
+};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -30,10 +32,7 @@ use super::runtime::{self, ApiAccess, RuntimeApi};
 use super::status_cache::StatusCache;
 use super::{STATUS_SCHEMA, abandon, console, losses, snapshot_request};
 use crate::config::{AdminToken, RouteTransform, value};
-use crate::shard::admin_command::{
-    AcknowledgeCommand, Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand,
-    SnapshotCommand, SourceCommand,
-};
+use crate::shard::admin_command::{Action, AdminCommand, Answer, Refused, Reopen, SourceCommand};
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
@@ -75,8 +74,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct HandlerState {
     pub cache: StatusCache,
     pub history: Arc<Mutex<FlowHistory>>,
-    pub orders: ChannelSender<AdminRequest>,
-    pub source_commands: Option<ChannelSender<SourceCommand>>,
+    pub orders: ChannelSender<AdminCommand>,
     pub token: Option<AdminToken>,
     /// Callers may come from other machines.
     pub is_exposed: bool,
@@ -181,10 +179,8 @@ async fn status(State(shared): State<Arc<HandlerState>>, uri: Uri) -> Response {
             let why = "max_lag_age is no duration of up to a year; write it as 2s or 500ms";
             return refusal(StatusCode::BAD_REQUEST, why.to_owned());
         };
-        if let Some(commands) = &shared.source_commands {
-            // If the channel is full, the lag stays visibly old, and the caller asks again.
-            _ = commands.send(SourceCommand::RenewLags(max_age));
-        }
+        // If the channel is full, the lag stays visibly old, and the caller asks again.
+        _ = shared.orders.send(AdminCommand::RenewLags(max_age));
     }
     json(StatusCode::OK, &status_report(&shared.cache.overview(), shared.cache.now()))
 }
@@ -196,7 +192,7 @@ async fn schema() -> Response {
 async fn metrics(State(shared): State<Arc<HandlerState>>, headers: HeaderMap) -> Response {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let format = TextFormat::negotiate(accept);
-    let scrape = Exposition::of(shared.cache.overview(), shared.cache.now(), ProcessUsage::read());
+    let scrape = Exposition::new(shared.cache.overview(), shared.cache.now(), ProcessUsage::read());
     match scrape.render(format) {
         Ok(body) => answer(StatusCode::OK, format.content_type(), body),
         Err(error) => refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
@@ -270,9 +266,7 @@ async fn snapshot(
         Ok(Err(text)) => return refusal(StatusCode::BAD_REQUEST, text),
         Err(rejection) => return unread(&rejection),
     };
-    let source = key.as_str().into();
-    let command = |reply| SourceCommand::Snapshot(SnapshotCommand { source, request, reply });
-    source_command(&shared, &key, command).await
+    command(&shared, &key, Action::Snapshot(request)).await
 }
 
 async fn acknowledge(
@@ -285,9 +279,7 @@ async fn acknowledge(
         Ok(Err(text)) => return refusal(StatusCode::BAD_REQUEST, text),
         Err(rejection) => return unread(&rejection),
     };
-    let source = key.as_str().into();
-    let command = |reply| SourceCommand::Acknowledge(AcknowledgeCommand { source, through, reply });
-    source_command(&shared, &key, command).await
+    command(&shared, &key, Action::Acknowledge { through }).await
 }
 
 fn reopen(purpose: Reopen) -> MethodRouter<Arc<HandlerState>> {
@@ -295,26 +287,12 @@ fn reopen(purpose: Reopen) -> MethodRouter<Arc<HandlerState>> {
         async move |State(shared): State<Arc<HandlerState>>,
                     Path(key): Path<String>,
                     body: RequestBody| {
-            let source = key.as_str().into();
-            let command =
-                move |reply| SourceCommand::Reopen(ReopenCommand { source, purpose, reply });
             match refuse_body(body) {
                 Some(refusal) => refusal,
-                None => source_command(&shared, &key, command).await,
+                None => command(&shared, &key, Action::Reopen(purpose)).await,
             }
         },
     )
-}
-
-async fn source_command(
-    shared: &HandlerState,
-    key: &str,
-    command: impl FnOnce(AnswerCallback) -> SourceCommand,
-) -> Response {
-    let Some(commands) = &shared.source_commands else {
-        return refusal(StatusCode::CONFLICT, "this daemon does not take this command".into());
-    };
-    respond(key, await_answer(shared, key, |reply| commands.send(command(reply)).is_ok()).await)
 }
 
 /// A caller with the `api_key` names the source by its key in Iggy, and gets the runtime's reply.
@@ -378,24 +356,11 @@ fn respond(key: &str, outcome: CommandOutcome) -> Response {
 
 /// What was done, or the status and the text of the refusal.
 type CommandOutcome = Result<String, (StatusCode, String)>;
-type AnswerCallback = Box<dyn FnOnce(Answer) + Send>;
 
 pub(super) async fn send_command(
     shared: &HandlerState,
     key: &str,
     action: Action,
-) -> CommandOutcome {
-    let source = key.into();
-    let send =
-        |reply: AnswerCallback| shared.orders.send(AdminRequest { source, action, reply }).is_ok();
-    await_answer(shared, key, send).await
-}
-
-/// `send` queues a command with its callback, and returns whether there was room.
-async fn await_answer(
-    shared: &HandlerState,
-    key: &str,
-    send: impl FnOnce(AnswerCallback) -> bool,
 ) -> CommandOutcome {
     let is_refused = |it: &ConfiguredSource| *it.key == *key && !it.capabilities.runs;
     if shared.cache.overview().info.sources.iter().any(is_refused) {
@@ -403,7 +368,9 @@ async fn await_answer(
         return Err((StatusCode::CONFLICT, text));
     }
     let (reply, answered) = oneshot::channel::<Answer>();
-    if !send(Box::new(move |answer: Answer| drop(reply.send(answer)))) {
+    let reply = Box::new(move |answer: Answer| drop(reply.send(answer)));
+    let command = SourceCommand { source: key.into(), action, reply };
+    if shared.orders.send(AdminCommand::Source(command)).is_err() {
         let text = "too many commands are pending; nothing was changed, try again".to_owned();
         return Err((StatusCode::SERVICE_UNAVAILABLE, text));
     }

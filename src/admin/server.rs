@@ -32,7 +32,7 @@ use super::status_cache::StatusCache;
 use super::tls::ServerCertificate;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};
-use crate::shard::admin_command::{AdminRequest, SourceCommand};
+use crate::shard::admin_command::AdminCommand;
 use crate::shard::mailbox::ChannelSender;
 use crate::workers::http::tls::log_failed_handshake;
 
@@ -96,18 +96,7 @@ impl Drop for AdminServer {
 pub fn start(
     plan: &AdminPlan,
     cache: StatusCache,
-    orders: ChannelSender<AdminRequest>,
-) -> io::Result<AdminServer> {
-    start_with(plan, None, cache, orders, None)
-}
-
-/// The same with TLS, and a channel for the further commands, which are refused without one.
-pub(crate) fn start_with(
-    plan: &AdminPlan,
-    tls: Option<&TlsFiles>,
-    cache: StatusCache,
-    orders: ChannelSender<AdminRequest>,
-    source_commands: Option<ChannelSender<SourceCommand>>,
+    orders: ChannelSender<AdminCommand>,
 ) -> io::Result<AdminServer> {
     let explain = |error: io::Error| {
         let text = format!(
@@ -117,23 +106,19 @@ pub(crate) fn start_with(
         );
         io::Error::new(error.kind(), text)
     };
-    let certificate = tls.map(ServerCertificate::load).transpose().map_err(|why| {
-        io::Error::other(format!("the admin interface cannot serve TLS: {why}; correct admin.tls"))
-    })?;
+    let certificate =
+        plan.tls.as_ref().map(ServerCertificate::load).transpose().map_err(|why| {
+            io::Error::other(format!(
+                "the admin interface cannot serve TLS: {why}; correct admin.tls"
+            ))
+        })?;
     let bound = BoundSocket::bind(&plan.listen).map_err(explain)?;
     let is_exposed = !bound.address()?.is_local();
     let runtime = cache.overview().info.runtime.clone();
     let history = Arc::new(Mutex::new(FlowHistory::default()));
     let sampling = keep_sampling(cache.clone(), history.clone());
-    let shared = HandlerState {
-        cache,
-        history,
-        orders,
-        source_commands,
-        token: plan.token.clone(),
-        is_exposed,
-        runtime,
-    };
+    let shared =
+        HandlerState { cache, history, orders, token: plan.token.clone(), is_exposed, runtime };
     serve(bound, certificate, router(shared), sampling)
 }
 
@@ -385,7 +370,7 @@ mod tests {
 
     fn plan(listen: &str, token: Option<&str>) -> AdminPlan {
         let listen = Listen::Tcp(listen.parse().unwrap());
-        AdminPlan { listen, token: token.map(AdminToken::new) }
+        AdminPlan { listen, token: token.map(AdminToken::new), tls: None }
     }
 
     fn serve() -> (AdminServer, StatusCache) {
@@ -393,9 +378,9 @@ mod tests {
         (server, cache)
     }
 
-    fn serve_with(plan: &AdminPlan) -> (AdminServer, StatusCache, Inbox<AdminRequest>) {
-        let cache = StatusCache::new(info(1, &["orders"]));
-        cache.publish(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
+    fn serve_with(plan: &AdminPlan) -> (AdminServer, StatusCache, Inbox<AdminCommand>) {
+        let cache = StatusCache::new(info(1, &["orders"]), None);
+        cache.update(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
         let (post, inbox, heard) = mailbox(4).unwrap();
         // The wake-up channel must stay open while the server runs.
         std::mem::forget(heard);
@@ -476,14 +461,14 @@ mod tests {
         let (server, cache) = serve();
         assert_eq!(ask(&server, "GET", "/readyz").0, 200);
         let shards = || vec![shard(0, 2, vec![running("orders", 0, 1)])];
-        cache.publish(shards(), vec![finding("orders", None, "unreachable")]);
+        cache.update(shards(), vec![finding("orders", None, "unreachable")]);
         let (status, _, body) = ask(&server, "GET", "/readyz");
         assert_eq!(status, 503);
         let body: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!(body["reasons"][0]["source"], "orders");
         assert_eq!(body["reasons"][0]["reason"], "unreachable");
         assert_eq!(ask(&server, "GET", "/livez").0, 200);
-        cache.publish(shards(), Vec::new());
+        cache.update(shards(), Vec::new());
         assert_eq!(ask(&server, "GET", "/readyz").0, 200);
     }
 
@@ -538,8 +523,8 @@ mod tests {
                     scope.spawn(|| ask_with(&server, "POST", "/sources/orders/pause", TOKEN));
                 let asked = loop {
                     match orders.take() {
-                        Some(asked) => break asked,
-                        None => std::thread::sleep(Duration::from_millis(1)),
+                        Some(AdminCommand::Source(asked)) => break asked,
+                        _ => std::thread::sleep(Duration::from_millis(1)),
                     }
                 };
                 assert_eq!((&*asked.source, asked.action), ("orders", Action::Pause));
@@ -578,8 +563,8 @@ mod tests {
                 let call = scope.spawn(|| post_json(&server, ABANDON, TOKEN, body));
                 let asked = loop {
                     match orders.take() {
-                        Some(asked) => break asked,
-                        None => std::thread::sleep(Duration::from_millis(1)),
+                        Some(AdminCommand::Source(asked)) => break asked,
+                        _ => std::thread::sleep(Duration::from_millis(1)),
                     }
                 };
                 let range = Abandon { oldest: 0x1_0000_00a0, through: Some(0x1_0000_00b0) };
@@ -660,7 +645,7 @@ mod tests {
     fn a_socket_file_serves_its_owner_and_replaces_only_a_dead_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");
-        let plan = AdminPlan { listen: Listen::Unix(path.clone()), token: None };
+        let plan = AdminPlan { listen: Listen::Unix(path.clone()), token: None, tls: None };
         let dead = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let in_use = BoundSocket::bind(&plan.listen).err().expect("somebody listens there");
         assert_eq!(in_use.kind(), io::ErrorKind::AddrInUse);
@@ -714,7 +699,7 @@ mod tests {
 
     #[test]
     fn callers_that_wait_for_their_answers_keep_their_places() {
-        let cache = StatusCache::new(info(1, &["orders"]));
+        let cache = StatusCache::new(info(1, &["orders"]), None);
         let (post, orders, _heard) = mailbox(MAX_CONNECTIONS).unwrap();
         let server = start(&plan("127.0.0.1:0", Some("secret")), cache, post).unwrap();
         let head = format!("POST /sources/orders/pause HTTP/1.1\r\nhost: x\r\n{TOKEN}\r\n");
@@ -731,6 +716,7 @@ mod tests {
         let busy = talk(&server, "");
         assert!(busy.starts_with("HTTP/1.1 503"), "the caller too many hears why: {busy:?}");
         for asked in asked {
+            let AdminCommand::Source(asked) = asked else { panic!("{asked:?}") };
             (asked.reply)(Ok("paused".into()));
         }
         for mut socket in asking {
@@ -788,7 +774,7 @@ mod tests {
     #[test]
     fn dropping_the_server_frees_the_address_at_once() {
         let (server, cache) = serve();
-        let again = AdminPlan { listen: server.address().clone(), token: None };
+        let again = AdminPlan { listen: server.address().clone(), token: None, tls: None };
         let _held_open = dial(&server);
         drop(server);
         let (post, ..) = mailbox(1).unwrap();
@@ -799,7 +785,7 @@ mod tests {
     #[test]
     fn a_taken_address_is_explained() {
         let (server, cache) = serve();
-        let taken = AdminPlan { listen: server.address().clone(), token: None };
+        let taken = AdminPlan { listen: server.address().clone(), token: None, tls: None };
         let (post, ..) = mailbox(1).unwrap();
         let error = start(&taken, cache, post).expect_err("two cannot listen");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::metric_writer::MetricWriter;
 use super::report::tenths;
-use crate::shard::snapshot::RoutedSnapshot;
+use crate::shard::snapshot::RoutedReport;
 use crate::status::problem::Problem;
 use crate::status::reason::ROWS_MIGRATED;
 use crate::status::slot::SlotStatus;
@@ -133,7 +133,7 @@ pub(super) struct BlockedSince(Option<u64>);
 
 impl BlockedSince {
     /// Shows a running capture as degraded while it has a blocked table.
-    pub(super) fn apply(&mut self, now: Now, feed: &mut RoutedSnapshot) {
+    pub(super) fn apply(&mut self, now: Now, feed: &mut RoutedReport) {
         let all = feed.status.slot.iter().flat_map(|slot| &slot.snapshots);
         let mut blocked = all.filter_map(|it| Some((&it.table, obstacle(it)?)));
         let Some((table, problem)) = blocked.next() else { return self.0 = None };
@@ -145,8 +145,7 @@ impl BlockedSince {
         let detail = format!("{tables}: {}", problem.detail);
         // The remedy for migrated rows is a snapshot, so its obstacle is the more useful report.
         if feed.condition.status == Status::Running || feed.condition.reason == ROWS_MIGRATED.code {
-            feed.condition = Condition { since, ..condition(problem.reason, detail, now) };
-            feed.advised_problem = Some(problem.clone());
+            feed.condition = Condition::new(Problem { detail, ..problem.clone() }, since);
         }
     }
 }
@@ -233,7 +232,7 @@ mod tests {
     fn a_blocked_table_degrades_a_running_capture_and_hides_no_other_condition() {
         let mut memory = BlockedSince::default();
         let mut shown = |second, status, stage: SnapshotStage| {
-            let mut feed = RoutedSnapshot::from(capture("shop", condition(status, "other", 0)));
+            let mut feed = RoutedReport::from(capture("shop", condition(status, "other", 0)));
             let slot = feed.status.slot.as_mut().unwrap();
             slot.snapshots = vec![table(1, stage.clone(), 0), table(2, stage, 0)];
             memory.apply(at(second), &mut feed);

@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::derive::Aggregator;
 use super::member_report::member_report;
 use super::overview::{DaemonFacts, DiskWait, Overview, wall_clock};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::group::GroupStatus;
 use crate::status::member_report::MemberReport;
 use crate::time::{Millis, Now};
@@ -31,7 +31,7 @@ struct CacheContent {
 impl StatusCache {
     /// An empty status cache: every source is `Starting`, every shard has [`super::STUCK_AFTER`] to
     /// report. `started` is the zero of the shards' monotonic clock, or else the present.
-    pub(crate) fn of(info: DaemonFacts, started: Option<Instant>) -> StatusCache {
+    pub(crate) fn new(info: DaemonFacts, started: Option<Instant>) -> StatusCache {
         let mut aggregator = Aggregator::new(info);
         let now = Now { mono: Millis(0), wall: wall_clock() };
         let view = Arc::new(aggregator.derive(now, Vec::new(), Vec::new()));
@@ -43,7 +43,7 @@ impl StatusCache {
 
     /// Publishes a new view. `shards` holds the latest snapshot of every shard that has reported,
     /// changed or not, and `findings` holds all current findings.
-    pub(crate) fn update(&self, shards: Vec<ShardStatus>, findings: Vec<SourceFinding>) {
+    pub(crate) fn update(&self, shards: Vec<ShardReport>, findings: Vec<SourceFinding>) {
         let now = self.now();
         let mut state = self.lock();
         let disk_wait = state.view.disk_wait.clone();
@@ -96,23 +96,23 @@ impl StatusCache {
 mod tests {
     use super::super::fixture::{at, info, running, shard};
     use super::*;
-    use crate::admin::View;
+    use crate::admin::overview::Overview;
 
     #[test]
     fn a_shard_that_never_reports_has_a_grace_and_no_more() {
-        let cache = StatusCache::new(info(2, &[]));
-        let view = cache.view();
+        let cache = StatusCache::new(info(2, &[]), None);
+        let view = cache.overview();
         assert!(view.shards.iter().all(|shard| shard.is_live(at(5).mono)));
         assert!(view.shards.iter().all(|shard| !shard.is_live(at(6).mono)));
     }
 
     #[test]
     fn clones_of_a_board_show_what_any_of_them_published() {
-        let cache = StatusCache::new(info(1, &["orders"]));
-        let before = cache.view();
-        cache.clone().publish(vec![shard(0, 1, vec![running("orders", 0, 7)])], Vec::new());
-        let messages = |view: &View| view.sources.first().map(|source| source.totals.messages);
-        assert_eq!(messages(&cache.view()), Some(7));
+        let cache = StatusCache::new(info(1, &["orders"]), None);
+        let before = cache.overview();
+        cache.clone().update(vec![shard(0, 1, vec![running("orders", 0, 7)])], Vec::new());
+        let messages = |view: &Overview| view.sources.first().map(|source| source.totals.messages);
+        assert_eq!(messages(&cache.overview()), Some(7));
         assert_eq!(messages(&before), Some(0), "a view once taken does not change");
     }
 }

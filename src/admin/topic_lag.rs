@@ -25,7 +25,7 @@ fn topic_lags(source: &SourceOverview) -> Vec<TopicLag<'_>> {
     // A backlog in a partition without a feed could belong to any topic, so then no zero is known.
     let has_all_feeds = source.unstarted.messages.unwrap_or(0) == 0;
     let feeds = Vec::from_iter(source.feeds.iter().zip(&source.feed_lags));
-    let topics = feeds.chunk_by(|a, b| a.0.snapshot.upstream == b.0.snapshot.upstream);
+    let topics = feeds.chunk_by(|a, b| a.0.report.upstream == b.0.report.upstream);
     let mut lags = Vec::new();
     for partitions in topics {
         let figures = Vec::from_iter(partitions.iter().map(|(_, figures)| **figures));
@@ -34,7 +34,7 @@ fn topic_lags(source: &SourceOverview) -> Vec<TopicLag<'_>> {
         let messages = known.fold(0, u64::saturating_add);
         if messages > 0 || age.is_some() {
             let feed = partitions[0].0;
-            lags.push(TopicLag { topic: &feed.snapshot.upstream, messages, age });
+            lags.push(TopicLag { topic: &feed.report.upstream, messages, age });
         }
     }
     lags.sort_by_key(|lag| Reverse((lag.messages > 0, lag.age, lag.messages)));
@@ -76,25 +76,25 @@ mod tests {
     use super::super::fixture::{at, info, running, shard};
     use super::super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
     use super::*;
-    use crate::shard::snapshot::ShardStatus;
+    use crate::shard::snapshot::ShardReport;
 
     /// A partition of `topic`, with its lag in messages and in seconds.
     struct Partition(&'static str, u64, Option<u64>);
 
     fn series(limit: Option<usize>, format: TextFormat, partitions: &[Partition]) -> Vec<String> {
-        let mut daemon = DaemonFacts::from(&info(1, &["dr"]));
+        let mut daemon = info(1, &["dr"]);
         daemon.sources[0].topic_lag_metrics = limit;
-        let mut status = ShardStatus::from(shard(0, 1, Vec::new()));
+        let mut status = shard(0, 1, Vec::new());
         for (number, Partition(topic, messages, seconds)) in (0..).zip(partitions) {
             let mut feed = running("dr", number, 0);
             feed.upstream = TopicName::new("shop", topic);
             feed.lag_messages = *messages;
             let age = seconds.map(Duration::from_secs);
-            status.lags.insert(feed.id, LagFigures { age, ..LagFigures::default() });
-            status.shard.feeds.push(feed);
+            feed.lag = Some(LagFigures { age, ..LagFigures::default() });
+            status.feeds.push(feed);
         }
         let view = Aggregator::new(daemon).derive(at(1), vec![status], Vec::new());
-        let scrape = Exposition::of(Arc::new(view), at(1), ProcessUsage::default());
+        let scrape = Exposition::new(Arc::new(view), at(1), ProcessUsage::default());
         let text = scrape.render(format).unwrap();
         let lines = text.lines().filter_map(|line| line.strip_prefix("tidegate_mirror_topic_lag_"));
         lines.map(str::to_owned).collect()

@@ -148,7 +148,7 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
     let mut source = Files::new(files.clone(), None).map_err(|error| refused(error.to_string()))?;
     let mut reader = FileReader::new(files.clone());
     let mut broker = AckingDestination::default();
-    let mut producer = Producer::with_plan(plan.delivery.clone());
+    let mut producer = Producer::new(plan.delivery.clone());
     producer.start(Millis(0));
     let mut rng = fastrand::Rng::with_seed(1);
     let mut actions = Vec::new();

@@ -63,11 +63,16 @@ fn read<T: TryFrom<u64>>(
 mod tests {
     use clap::Parser;
 
-    use crate::cli::bench::BenchCommand;
-    use crate::cli::{Arguments, Command};
+    use crate::bench::relay::RelayArgs;
+
+    #[derive(Debug, Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        relay: RelayArgs,
+    }
 
     fn parse(flags: &str) -> Result<Arguments, String> {
-        let line = format!("tidegate bench relay {flags}");
+        let line = format!("relay {flags}");
         Arguments::try_parse_from(line.split(' ')).map_err(|error| error.to_string())
     }
 
@@ -75,9 +80,7 @@ mod tests {
     fn flags_take_the_spellings_of_the_configuration() {
         let flags = "--size 1kb --max-batch-bytes 1.5MiB --duration 1m30s --latency 7 \
                      --round-trip 0.08s --verify OFF --peer None";
-        let Command::Bench(BenchCommand::Relay(args)) = parse(flags).unwrap().command else {
-            panic!("another command")
-        };
+        let args = parse(flags).unwrap().relay;
         assert_eq!((args.size, args.max_batch_bytes), (1_000, 3 << 19));
         assert_eq!((args.duration, args.latency, args.round_trip), (Some(90), 7, 80));
         let shown = format!("{:?}", parse("--up a:b@east --down [::1]").unwrap());

@@ -16,9 +16,8 @@ use super::error::BenchError;
 use super::figures::{Spread, rounded};
 use super::rows::RowWorkload;
 use super::{finish, procfs};
-use crate::cli::Exit;
-use crate::cli::report;
-use crate::config::{CapturePlan, Config, SystemSecrets};
+use crate::cli::{Exit, report};
+use crate::config::{Config, RoutedPlan, SystemSecrets};
 use crate::fanout::Failure;
 use crate::iggy_wire::{Reply, Request, TopicInfo, TopicOption};
 use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark;
@@ -201,7 +200,7 @@ fn topic_info(name: &str) -> TopicInfo {
 }
 
 /// The plan of a capture that routes by two columns to `destinations` topics.
-fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
+fn plan(destinations: u32) -> Result<RoutedPlan, BenchError> {
     let stream = RowWorkload::STREAM;
     let name = |topic: String| format!("{{ stream = \"{stream}\", topic = \"{topic}\" }}");
     let names: Vec<String> = (0..destinations).map(RowWorkload::topic).map(name).collect();
@@ -219,11 +218,7 @@ fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
         names.join(", "),
     );
     let plan = Config::parse(&text, "bench", &SystemSecrets);
-    let plan = plan.map_err(|error| BenchError::Refused(error.to_string()))?;
-    plan.routed
-        .first()
-        .and_then(CapturePlan::of)
-        .ok_or_else(|| BenchError::Refused("no capture".to_owned()))
+    Ok(plan.map_err(|error| BenchError::Refused(error.to_string()))?.routed.remove(0))
 }
 
 #[cfg(test)]

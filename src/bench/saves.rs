@@ -15,14 +15,12 @@ use super::pace::{Latencies, histogram};
 use super::relay::{CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream};
 use super::wait::ConditionWaiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
-use crate::bench::joined;
 use crate::bench::scratch::Scratch;
-use crate::bench::{finish, flags};
+use crate::bench::{finish, flags, joined};
 use crate::cli::{Exit, report};
 use crate::shard::driver::files::{FileFaults, StateDir, save};
 use crate::shard::driver::runtime::Runtimes;
-use crate::statefile::format::encode;
-use crate::statefile::{FeedState, LastMessage, SourceState};
+use crate::statefile::{FeedState, LastMessage, StateFile};
 
 const WAIT: Duration = Duration::from_secs(120);
 /// The load of the concurrent mirror. Large records keep its CPU use low, so that only the disk is
@@ -113,7 +111,7 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<SaveRun> {
         while begun.elapsed() < time {
             let started = Instant::now();
             state.generation += 1;
-            let image = encode(&state);
+            let image = state.encode();
             bytes = image.len();
             let saved = save(&dir, dir.begin("bench", 0, image), &faults).await;
             saved.map_err(io::Error::other)?;
@@ -156,7 +154,7 @@ fn under_load(args: &CommitArgs, waiter: &ConditionWaiter) -> Result<SaveRun, Be
 }
 
 /// A typical state of a running mirror.
-fn state(feeds: u32) -> SourceState {
+fn state(feeds: u32) -> StateFile {
     let topic = || TopicName::new("orders", "events");
     let feed = |partition: u32| FeedState {
         epoch: 1,
@@ -179,7 +177,7 @@ fn state(feeds: u32) -> SourceState {
         ..FeedState::fresh(topic(), topic(), partition)
     };
     let feeds = (0..feeds).map(feed).collect();
-    SourceState { feeds, ..SourceState::empty("bench".into(), 0, 0, 1_752_000_000_000_000) }
+    StateFile { feeds, ..StateFile::empty("bench".into(), 0, 0, 1_752_000_000_000_000) }
 }
 
 fn rate(runs: &[SaveRun]) -> Spread {

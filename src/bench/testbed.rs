@@ -229,8 +229,9 @@ mod tests {
         let sink = "127.0.0.1:8090".parse().expect("an address");
         let connection = "postgresql://postgres@127.0.0.1:5432/postgres?sslmode=disable";
         let text = config(connection, "secret", sink, RowInput::Slot("bench_1"), Path::new("/tmp"));
-        let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
-        let [capture] = plan.captures.as_slice() else { panic!("one capture") };
+        let plan =
+            config::Config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
+        let capture = plan.captures().next().expect("a capture");
         assert_eq!(capture.slot, "bench_1");
         assert_eq!(capture.routing.literals().len(), DESTINATIONS.len());
         assert_eq!(capture.routing.admission.mode, AdmissionMode::Allowlist);

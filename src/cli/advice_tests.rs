@@ -211,7 +211,7 @@ fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
 fn no_advice_names_a_policy_that_could_later_repeat_or_skip_messages_of_another_topic() {
     let policy = Regex::new(r#"= "(restart|refill|append|skip)""#).unwrap();
     for (name, reason) in NAMED.iter().chain(VARIANTS) {
-        assert!(!policy.is_match(reason.advice), "{name}");
+        assert!(!policy.is_match(&AdviceTemplate::from(reason.advice).to_string()), "{name}");
     }
 }
 

@@ -8,11 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::Exit;
-use super::report;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli_loopback::*;
+use super::{Exit, report};
 use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions, ServerVersion};
 use crate::shard::driver::signals::stop_signals;

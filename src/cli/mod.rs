@@ -7,7 +7,7 @@
 
 #[cfg(test)]
 mod advice_tests;
-pub mod check;
+pub(crate) mod check;
 pub(crate) mod command;
 mod config_command;
 mod confirm;
@@ -17,9 +17,9 @@ mod failback;
 mod gateway;
 mod help;
 mod iggy_connectors;
-pub mod log;
+pub(crate) mod log;
 mod log_queue;
-pub mod loopback;
+pub(crate) mod loopback;
 mod manual;
 #[cfg(test)]
 mod manual_tests;
@@ -29,24 +29,21 @@ mod plan;
 mod plugin;
 mod prune;
 mod remote;
-pub mod report;
-pub mod route;
-pub mod run;
+pub(crate) mod report;
+pub(crate) mod route;
+pub(crate) mod run;
 mod source_argument;
-pub mod state;
+pub(crate) mod state;
 mod tail;
 mod verify;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-#[doc(hidden)]
-pub use remote::parse_admin_address;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) use remote::parse_admin_address;
 
 use self::command::command_line;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli::*;
 pub use crate::ops::exit::Exit;
 
 /// Runs the process's command line.

@@ -6,9 +6,6 @@ use std::io::Write as _;
 use serde_json::{Value, json};
 
 use super::{Exit, log_queue};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::finding::*;
 use crate::config::{ConfigError, ConfigErrors};
 use crate::ops::exit::{CommandError, CommandFailure};
 pub use crate::ops::finding::Class;

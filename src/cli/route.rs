@@ -6,14 +6,10 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::Exit;
-use super::report;
+use super::{Exit, report};
 use crate::batch::TopicName;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli_route::*;
 use crate::config::{Config, RoutedPlan, SAMPLE_OPERATIONS, Sample, TableName};
-use crate::fanout::explain::Explained;
+use crate::fanout::explain::Explanation;
 use crate::ingest::sample;
 use crate::ops::route_mapping;
 
@@ -166,7 +162,7 @@ fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p RoutedPlan, String> {
     Err(format!("no source {source:?} of kind {kinds}; known are {}", known.join(", ")))
 }
 
-fn text(Explained { explanation, payload, rule }: Explained) -> String {
+fn text(explanation: Explanation) -> String {
     let destination = match &explanation.destination {
         Some(topic) => topic.to_string(),
         None => "none".to_owned(),
@@ -184,24 +180,20 @@ fn text(Explained { explanation, payload, rule }: Explained) -> String {
         format!("partition:   {partition}"),
         format!("verdict:     {verdict}"),
     ];
-    lines.extend(rule.map(|number| format!("rule:        {number}")));
+    lines.extend(explanation.rule.map(|number| format!("rule:        {number}")));
     if let Some(topic) = &explanation.dead_letter {
         lines.push(format!("dead letter: {topic}"));
     }
     if !explanation.stripped.is_empty() {
         lines.push(format!("left out:    {}", explanation.stripped.join(", ")));
     }
-    lines.extend(payload.map(|payload| format!("payload:     {payload}")));
+    lines.extend(explanation.payload.map(|payload| format!("payload:     {payload}")));
     lines.push("why:".to_owned());
     lines.extend(explanation.why.iter().map(|step| format!("  {step}")));
     lines.join("\n")
 }
 
-fn to_json(
-    source: &str,
-    table: Option<&TableName>,
-    Explained { explanation, payload, rule }: Explained,
-) -> Value {
+fn to_json(source: &str, table: Option<&TableName>, explanation: Explanation) -> Value {
     let place = |to: &TopicName| json!({ "stream": &*to.stream, "topic": &*to.topic });
     let mut report = json!({
         "source": source,
@@ -215,10 +207,10 @@ fn to_json(
         "stripped": explanation.stripped,
         "why": explanation.why,
     });
-    if let Some(number) = rule {
+    if let Some(number) = explanation.rule {
         report["rule"] = json!(number);
     }
-    if let Some(payload) = payload {
+    if let Some(payload) = explanation.payload {
         report["payload"] = payload.into();
     }
     report

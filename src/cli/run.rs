@@ -12,14 +12,10 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::Exit;
-use super::{panics, report};
+use super::{Exit, panics, report};
 use crate::admin::{self, AdminServer, DaemonFacts, Reloads, StatusCache};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli_run::*;
 use crate::config::{Config, Listen};
 use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
@@ -28,7 +24,7 @@ use crate::daemon::disk_watch;
 use crate::daemon::observer::Observer;
 use crate::ops::route_mapping;
 use crate::ops::statedir::{self, StateDir, StateDirError};
-use crate::shard::admin_command::{AdminRequest, SourceCommand};
+use crate::shard::admin_command::AdminCommand;
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::FileFaults;
@@ -112,10 +108,9 @@ fn perform(
     let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
     let unbound = workers.listen(plan);
     let failed = failed_sources(plan, unmapped, unbound, workers.listen_errors())?;
-    let cache = StatusCache::of(info, Some(Clock::shared().instant(Millis(0))));
+    let cache = StatusCache::new(info, Some(Clock::shared().instant(Millis(0))));
     let (orders, commands) = command_channel()?;
-    let (requester, requested) = command_channel()?;
-    let admin = admin_of(plan, &cache, orders, requester)?;
+    let admin = admin_of(plan, &cache, orders)?;
     let blocking_calls = disk_watch::start(&plan.daemon.state_dir, &cache).map_err(failed_start)?;
     log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
@@ -139,8 +134,7 @@ fn perform(
         }),
         make_report: cache.reporter(),
         publish_group: Box::new(move |group| cache.set_group(group)),
-        commands: Some(commands),
-        source_commands: Some(requested),
+        commands,
         accept_gap,
         in_process: null_sink.as_ref().map(NullSink::maker),
         workers,
@@ -274,12 +268,11 @@ fn command_channel<T>() -> Result<(ChannelSender<T>, Receiver<T>), (Exit, String
 fn admin_of(
     plan: &Config,
     cache: &StatusCache,
-    orders: ChannelSender<AdminRequest>,
-    source_commands: ChannelSender<SourceCommand>,
+    orders: ChannelSender<AdminCommand>,
 ) -> Result<Option<AdminServer>, (Exit, String)> {
     let Some(admin) = &plan.admin else { return Ok(None) };
-    let tls = plan.admin_tls.as_ref();
-    let server = admin::start_with(admin, tls, cache.clone(), orders, Some(source_commands));
+    let tls = admin.tls.as_ref();
+    let server = admin::start(admin, cache.clone(), orders);
     let server = server.map_err(|error| (exit_of_listeners(&[error.kind()]), error.to_string()))?;
     let console = console_url(server.address(), tls.is_some()).map(tracing::field::display);
     tracing::info!(address = %server.address(), tls = tls.is_some(), console, "admin interface");

@@ -29,11 +29,7 @@ use crate::statefile::inspect::{
     CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge, topic_report,
 };
 use crate::statefile::routed::{Checkpoint, DeliveryCounters, TAILS_KIND};
-use crate::statefile::{OpaqueState, SourceState, StateFiles};
-
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli_state::*;
+use crate::statefile::{OpaqueState, StateFile, StateFiles};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StateAction {
@@ -219,7 +215,9 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
                 generation.unwrap_or_default(),
                 utc(saved_at.unwrap_or_default()),
                 content(file, {
-                    let entries = files.opaque(&source.source, file.shard).iter();
+                    let is_it =
+                        |it: &&StateFile| *it.source == *source.source && it.shard == file.shard;
+                    let entries = files.usable().filter(is_it).flat_map(|it| &it.opaque_entries);
                     let entries = entries.filter(|entry| !entry.checkpoint.is_mirror_acks());
                     entries.filter(|entry| entry.checkpoint.kind != TAILS_KIND).count()
                 }),
@@ -516,7 +514,7 @@ struct CheckpointReport {
 }
 
 fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
-    let report = |(file, entry): (&SourceState, &OpaqueState)| CheckpointReport {
+    let report = |(file, entry): (&StateFile, &OpaqueState)| CheckpointReport {
         kind: entry.checkpoint.kind.clone(),
         version: entry.checkpoint.version,
         position: entry.checkpoint.display.clone(),

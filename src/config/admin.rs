@@ -99,6 +99,7 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
     let section = root.table("admin")?;
     section.refuse_unknown("admin");
     let listen = read_listen(&section);
+    let tls = read_tls(root, listen.as_ref());
     let token = section.credential("token");
     if section.has("token") && token.is_none() {
         return None;
@@ -116,11 +117,11 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
         );
         return None;
     }
-    Some(AdminPlan { listen, token })
+    Some(AdminPlan { listen, token, tls })
 }
 
-/// `[admin.tls]`, which the released [`AdminPlan`] cannot hold.
-pub(super) fn read_tls(root: &Section<'_>, listen: Option<&Listen>) -> Option<TlsFiles> {
+/// `[admin.tls]`.
+fn read_tls(root: &Section<'_>, listen: Option<&Listen>) -> Option<TlsFiles> {
     let admin = root.peek_table("admin")?;
     let files = listener::read_tls(&admin.table("tls")?);
     if let Some(Listen::Unix(_)) = listen {

@@ -2,7 +2,7 @@
 //! slots.
 
 use super::TableName;
-use super::postgres::{PostgresLogin, TargetSession};
+use super::postgres::{PostgresPlan, TargetSession};
 use super::reader::{Section, words};
 use super::sources::policy;
 use super::sources::postgres_cdc::read_patterns;
@@ -28,9 +28,9 @@ pub(crate) struct CaptureOptions {
 
 impl CaptureOptions {
     /// A failover slot can be read only on a primary, so its capture passes over the standbys.
-    pub(super) fn restrict_hosts(&self, mut login: PostgresLogin) -> PostgresLogin {
-        if self.failover && login.plan.target == TargetSession::Any {
-            login.plan.target = TargetSession::Primary;
+    pub(super) fn restrict_hosts(&self, mut login: PostgresPlan) -> PostgresPlan {
+        if self.failover && login.target == TargetSession::Any {
+            login.target = TargetSession::Primary;
         }
         login
     }

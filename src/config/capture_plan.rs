@@ -4,11 +4,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::postgres::PostgresLogin;
+use super::postgres::PostgresPlan;
 use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
 use super::selection::NamePattern;
 use crate::batch::SourceKey;
-pub use crate::compat::paths::config_capture_plan::*;
 
 /// `[sources.<key>]` of `kind = "postgres_cdc"`, apart from the settings of its delivery.
 #[derive(Clone, Debug)]
@@ -16,7 +15,7 @@ pub(crate) struct CaptureSettings {
     /// The source key: `[a-z0-9_-]`, because it is part of a file name.
     pub key: SourceKey,
     /// The database's address and login.
-    pub postgres: Arc<PostgresLogin>,
+    pub postgres: Arc<PostgresPlan>,
     /// Replication slot, `[a-z0-9_]{1,63}`. Default `tidegate_<key>`.
     pub slot: String,
     /// Publication. Default: the name of the slot.
@@ -76,18 +75,18 @@ impl SourceMode {
 /// The tables that the keys `tables` and `exclude_tables` select. A `*` in a name stands for any
 /// text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TableSelection {
+pub struct TableSelection {
     entries: Option<Vec<TableName>>,
     exclusions: Vec<TableName>,
 }
 
 impl TableSelection {
     /// `"*"`: all tables of a publication that the operator manages.
-    pub(crate) fn all() -> TableSelection {
+    pub fn all() -> TableSelection {
         TableSelection { entries: None, exclusions: Vec::new() }
     }
 
-    pub(crate) fn of(entries: Vec<TableName>) -> TableSelection {
+    pub fn of(entries: Vec<TableName>) -> TableSelection {
         TableSelection { entries: Some(entries), exclusions: Vec::new() }
     }
 
@@ -298,23 +297,6 @@ pub enum RequireDurable {
     Refuse,
     /// Do not check durability.
     Off,
-}
-
-/// One of `[[sources.<key>.tests]]`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteTest {
-    /// The test's key path: `sources.<key>.tests[0]`.
-    pub path: String,
-    /// The test's line in the file.
-    pub line: usize,
-    /// The row's table.
-    pub table: TableName,
-    /// The row as a JSON object.
-    pub row: String,
-    /// Its key columns.
-    pub key: Vec<String>,
-    /// The expected result.
-    pub expect: Expectation,
 }
 
 /// The expected result of a routing test. A `None` field matches anything.

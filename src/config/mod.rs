@@ -50,6 +50,7 @@ pub(crate) mod selection;
 pub(crate) mod service;
 pub(crate) mod sources;
 mod stand_in;
+mod summary;
 mod transforms;
 pub(crate) mod value;
 mod wording;
@@ -76,11 +77,8 @@ pub(crate) use routing::changes::ChangeOptions;
 pub(crate) use routing::moves::OnRowMoved;
 pub(crate) use row_condition::row_condition;
 pub(crate) use secret::credential_problem;
-pub(crate) use sources::SourcePlan;
 pub(crate) use sources::capabilities::{Capabilities, LagUnit};
 pub(crate) use sources::file::{FileFormat, FilePlan, MAX_LINE_BYTES};
-pub(crate) use sources::http;
-pub(crate) use sources::iggy_name_problem;
 #[cfg(test)]
 pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
 pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};
@@ -96,6 +94,7 @@ pub(crate) use sources::poller::{AuthorizationHeader, PollerPlan, PollerUpstream
 pub(crate) use sources::postgres_poll::custom_query::QueryToken;
 pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;
+pub(crate) use sources::{SourcePlan, http, iggy_name_problem};
 pub(crate) use transforms::Transform;
 #[cfg(test)]
 pub(crate) use transforms::encode::parse_avro_schema;
@@ -108,7 +107,6 @@ pub(crate) use transforms::mapping::MappingUrl;
 pub(crate) use transforms::route::{RouteTransform, Selector};
 pub(crate) use wording::nearest;
 
-pub use crate::compat::paths::config::*;
 pub use admin::{AdminToken, Listen};
 pub(crate) use admin::{LONGEST_SOCKET_PATH, new_admin_token};
 pub use capture_plan::*;
@@ -118,10 +116,10 @@ pub use daemon::check_log_level;
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use load::SystemSecrets;
 pub use plan::*;
-pub(crate) use postgres::PostgresLogin;
 pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode};
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
+pub use summary::{Summary, parse_without_credentials};
 
 impl Config {
     /// Reads a configuration. `file_name` appears in errors only.
@@ -139,7 +137,6 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
     let has_auto_buffers = is_auto == Some(true);
     let admin = admin::read_admin(&root);
-    let admin_tls = admin::read_tls(&root, admin.as_ref().map(|it| &it.listen));
     let iggy_api = iggy_api::read(&root);
     let clusters = clusters::read(&root);
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
@@ -168,7 +165,6 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
         daemon,
         has_auto_buffers,
         admin,
-        admin_tls,
         iggy_api,
         coordination,
         access,

@@ -17,7 +17,6 @@ use super::iggy_connectors::{self, RefusedSource};
 use super::mirror_options::MirrorOptions;
 use super::routed::RoutedPlan;
 use crate::batch::{SourceKey, TopicName};
-pub use crate::compat::paths::config_plan::*;
 use crate::secret::Secret;
 
 /// The complete configuration of a daemon.
@@ -32,8 +31,6 @@ pub(crate) struct Config {
     pub has_auto_buffers: bool,
     /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
-    /// `None` if it serves plain HTTP.
-    pub admin_tls: Option<super::http::listener::TlsFiles>,
     /// `None` unless the admin interface also answers as Iggy's connectors runtime.
     pub iggy_api: Option<super::IggyApi>,
     /// `None` for a daemon that runs alone.
@@ -63,6 +60,10 @@ impl Config {
         self.mirror_options.get(source).cloned().unwrap_or_default()
     }
 
+    pub fn admin_tls(&self) -> Option<&super::http::listener::TlsFiles> {
+        self.admin.as_ref()?.tls.as_ref()
+    }
+
     /// Whether it comes from the files of Iggy's connectors runtime.
     pub fn is_translated(&self) -> bool {
         self.file.as_deref().and_then(iggy_connectors::unmarked).is_some()
@@ -84,6 +85,17 @@ impl Config {
     /// The routed sources that read a replication slot.
     pub fn captures(&self) -> impl Iterator<Item = &Arc<CaptureSettings>> {
         self.routed.iter().filter_map(RoutedPlan::capture)
+    }
+}
+
+#[cfg(test)]
+impl Config {
+    /// A configuration without clusters and sources, for a test that adds plans of its own.
+    pub fn empty() -> Config {
+        let text = "daemon.state_dir = '/nowhere'\nclusters.c = { address = 'c:1', token = 't' }\n\
+                    sources.s = { kind = 'random', to = 'c', stream = 's', topic = 't' }";
+        let config = Config::parse(text, "empty.toml", &super::SystemSecrets).unwrap();
+        Config { clusters: BTreeMap::new(), routed: Vec::new(), has_auto_buffers: false, ..config }
     }
 }
 
@@ -127,11 +139,13 @@ pub enum LogFormat {
 
 /// `[admin]`.
 #[derive(Clone, Debug)]
-pub struct AdminPlan {
+pub(crate) struct AdminPlan {
     /// The listening address. An address other than loopback requires a token.
     pub listen: Listen,
     /// The token that commands require. Off loopback, reads require it too.
     pub token: Option<AdminToken>,
+    /// `None` if it serves plain HTTP.
+    pub tls: Option<super::http::listener::TlsFiles>,
 }
 
 /// `[clusters.<key>]`.

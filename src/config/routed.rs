@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::capture_plan::{CaptureSettings, EnvelopePlan, RequireDurable, TableSelection};
 use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
-use super::postgres::PostgresLogin;
+use super::postgres::PostgresPlan;
 use super::routing::template::TableTemplate;
 use super::routing_plan::{PartitionBy, RoutingPlan};
 use super::rules::RuleSet;
@@ -61,7 +61,7 @@ impl RoutedPlan {
     }
 
     /// The database of a source that reads tables.
-    pub fn postgres(&self) -> Option<&Arc<PostgresLogin>> {
+    pub fn postgres(&self) -> Option<&Arc<PostgresPlan>> {
         self.capture().map(|it| &it.postgres).or(self.poll().map(|it| &it.postgres))
     }
 

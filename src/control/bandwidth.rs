@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -26,7 +26,7 @@ pub(super) struct ShardUsage {
 }
 
 impl ShardUsage {
-    pub fn of<'a>(feeds: impl Iterator<Item = &'a FeedSnapshot>) -> ShardUsage {
+    pub fn of<'a>(feeds: impl Iterator<Item = &'a FeedReport>) -> ShardUsage {
         feeds.fold(ShardUsage::default(), |sum, feed| {
             // A merged send lacks the headers of all its records but one.
             let headers = feed.sent_records.saturating_sub(feed.sends) * RECORD_HEADER;

@@ -11,20 +11,21 @@ use std::time::Duration;
 
 use super::group::GroupTask;
 use super::pauses::Pauses;
+use super::requests::ReopenCommand;
 use super::stopping::POLL_INTERVAL;
 use super::{Control, FeedHome, RoutedSource, held_topics};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
 use crate::coordination::Hold;
 use crate::shard::admin_command::{
-    AcknowledgeCommand, Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
-    SourceCommand,
+    Action, AdminCommand, Answer, AnswerCallback, Refused, SnapshotOrder, SourceCommand,
 };
 use crate::shard::driver::wake::listen;
 use crate::shard::event::Input;
 use crate::shard::mailbox::Inbox;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::advice::AdviceNames;
+use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;
 
@@ -33,8 +34,6 @@ const MAX_PENDING: usize = 64;
 
 /// How long a pause or a resume waits for etcd.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
-
-type AnswerCallback = Box<dyn FnOnce(Answer) + Send>;
 
 /// The state that admin commands leave behind.
 #[derive(Default)]
@@ -47,12 +46,17 @@ pub(super) struct AdminCommands {
 }
 
 impl AdminCommands {
-    pub fn handle(&self, control: &Rc<Control>, request: AdminRequest) {
-        let AdminRequest { source: key, action, reply } = request;
-        if let Err(refused) = takes_commands(control, &key) {
+    fn handle(&self, control: &Rc<Control>, command: SourceCommand) {
+        let SourceCommand { source: key, action, reply } = command;
+        // A source that could not start can still be reopened.
+        if !matches!(action, Action::Reopen(_))
+            && let Err(refused) = takes_commands(control, &key)
+        {
             return reply(Err(refused));
         }
-        tracing::info!(source = %key, %action, "ordered");
+        if matches!(action, Action::Pause | Action::Resume | Action::Restart | Action::Abandon(_)) {
+            tracing::info!(source = %key, %action, "ordered");
+        }
         match action {
             Action::Pause => self.set_paused(control, key, true, reply),
             Action::Resume | Action::Restart if cut_over(control, &key).is_some() => {
@@ -78,33 +82,27 @@ impl AdminCommands {
                     Err(refused) => reply(Err(refused)),
                 }
             }
-        }
-    }
-
-    pub fn handle_source_command(&self, control: &Rc<Control>, command: SourceCommand) {
-        match command {
-            SourceCommand::Snapshot(command) => self.handle_snapshot(control, command),
-            SourceCommand::Reopen(command) => control.requests.handle_reopen(control, command),
-            SourceCommand::Acknowledge(AcknowledgeCommand { source, through, reply }) => {
-                if let Err(refused) = takes_commands(control, &source) {
-                    return reply(Err(refused));
-                }
+            Action::Snapshot(request) => self.handle_snapshot(control, key, request, reply),
+            Action::Reopen(purpose) => {
+                let command = ReopenCommand { source: key, purpose, reply };
+                control.requests.handle_reopen(control, command);
+            }
+            Action::Acknowledge { through } => {
                 let control = control.clone();
-                monoio::spawn(async move { reply(control.acknowledge(&source, through).await) });
-            }
-            SourceCommand::RenewLags(max_age) => {
-                super::topic_watch::renew_lags(control, max_age);
-                control.group.iter().for_each(|group| group.request_lags(max_age));
+                monoio::spawn(async move { reply(control.acknowledge(&key, through).await) });
             }
         }
     }
 
-    fn handle_snapshot(&self, control: &Rc<Control>, command: SnapshotCommand) {
-        let SnapshotCommand { source: key, request, reply } = command;
+    fn handle_snapshot(
+        &self,
+        control: &Rc<Control>,
+        key: SourceKey,
+        request: SnapshotRequest,
+        reply: AnswerCallback,
+    ) {
         let can = |plan: &RoutedPlan| plan.source.capabilities().can_snapshot;
-        let target = takes_commands(control, &key)
-            .and_then(|()| self.target(control, &key, can, "take a snapshot"));
-        match target {
+        match self.target(control, &key, can, "take a snapshot") {
             Ok(_) if self.paused.borrow().contains_key(&key) => reply(Err(Refused::Conflict(
                 format!("source {key:?} is paused; run `tidegate resume` first"),
             ))),
@@ -174,7 +172,7 @@ impl AdminCommands {
     }
 
     /// Findings for cutovers, unreadable markers, and pauses that some shard does not show yet.
-    pub fn pause_findings(&self, shards: &[ShardStatus], now: Now) -> Vec<SourceFinding> {
+    pub fn pause_findings(&self, shards: &[ShardReport], now: Now) -> Vec<SourceFinding> {
         let finding = |(source, unknown): (&SourceKey, &Option<Condition>)| {
             let paused = || condition(reason::PAUSED, String::new(), now);
             let condition = unknown.clone().or_else(|| is_running(source, shards).then(paused))?;
@@ -184,10 +182,10 @@ impl AdminCommands {
     }
 
     /// A shard's report may be older than the end of a pause, which status must not show again.
-    pub fn hide_ended_pauses(&self, shards: &mut [ShardStatus], now: Now) {
+    pub fn hide_ended_pauses(&self, shards: &mut [ShardReport], now: Now) {
         let paused = self.paused.borrow();
-        for ShardStatus { shard, routed, .. } in shards {
-            let mirrors = shard.feeds.iter_mut().map(|it| (&it.source, &mut it.condition));
+        for ShardReport { feeds, routed, .. } in shards {
+            let mirrors = feeds.iter_mut().map(|it| (&it.source, &mut it.condition));
             let routed = routed.iter_mut().map(|it| (&it.source, &mut it.condition));
             for (source, shown) in mirrors.chain(routed) {
                 if shown.reason == reason::PAUSED.code && !paused.contains_key(source) {
@@ -296,15 +294,16 @@ impl AdminCommands {
 }
 
 /// Passes each command of a mailbox to `handle`.
-pub(super) fn serve<T: 'static>(
-    control: &Rc<Control>,
-    mailbox: Option<(Inbox<T>, UnixStream)>,
-    handle: fn(&AdminCommands, &Rc<Control>, T),
-) {
-    let Some((inbox, signal)) = mailbox else { return };
+pub(super) fn serve(control: &Rc<Control>, (inbox, signal): (Inbox<AdminCommand>, UnixStream)) {
     let control = control.clone();
     monoio::spawn(listen(signal, inbox, move |command| {
-        handle(&control.commands, &control, command);
+        match command {
+            AdminCommand::Source(command) => control.commands.handle(&control, command),
+            AdminCommand::RenewLags(max_age) => {
+                super::topic_watch::renew_lags(&control, max_age);
+                control.group.iter().for_each(|group| group.request_lags(max_age));
+            }
+        }
         true
     }));
 }
@@ -429,9 +428,9 @@ fn unreadable_state(control: &Control, key: &SourceKey) -> Option<String> {
 }
 
 /// Whether some feed of the source was running at its shard's last report.
-fn is_running(source: &SourceKey, shards: &[ShardStatus]) -> bool {
+fn is_running(source: &SourceKey, shards: &[ShardReport]) -> bool {
     shards.iter().any(|status| {
-        let mirrors = status.shard.feeds.iter().map(|feed| (&feed.source, &feed.condition));
+        let mirrors = status.feeds.iter().map(|feed| (&feed.source, &feed.condition));
         let mut feeds = mirrors.chain(status.routed.iter().map(|it| (&it.source, &it.condition)));
         feeds.any(|(key, condition)| key == source && condition.status == Status::Running)
     })

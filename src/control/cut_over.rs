@@ -2,16 +2,16 @@
 //! `cut_over` as its only condition.
 
 pub(crate) use super::pauses::Pauses;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::reason;
 
 /// Makes `cut_over` the only condition of such a source. Any other one would ask the operator to
 /// resume it, or raise an alert about an upstream that no longer matters.
-pub(super) fn show_alone(shards: &mut [ShardStatus], findings: &mut Vec<SourceFinding>) {
+pub(super) fn show_alone(shards: &mut [ShardReport], findings: &mut Vec<SourceFinding>) {
     let is_cut_over = |it: &&SourceFinding| it.condition.reason == reason::CUT_OVER.code;
     for finding in findings.iter().filter(is_cut_over).cloned().collect::<Vec<_>>() {
         findings.retain(|it| it.source != finding.source);
-        let feeds = shards.iter_mut().flat_map(|status| &mut status.shard.feeds);
+        let feeds = shards.iter_mut().flat_map(|status| &mut status.feeds);
         let mut has_feeds = false;
         for feed in feeds.filter(|feed| feed.source == finding.source) {
             feed.condition = finding.condition.clone();

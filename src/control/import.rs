@@ -19,7 +19,7 @@ use crate::shard::driver::clock::wall;
 use crate::statefile::control::{self, ControlState, TopicStart};
 use crate::statefile::inspect::file_name;
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
-use crate::statefile::{SourceState, StateFile, StateFiles};
+use crate::statefile::{StateFile, StateFiles};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -189,11 +189,11 @@ fn save(
             files.add_control(source, path.display().to_string(), Ok(&image));
         }
         ImportedState::Checkpoint(checkpoint) => {
-            let state = SourceState::empty(source.clone(), 0, 1, wall().0);
+            let state = StateFile::empty(source.clone(), 0, 1, wall().0);
             let entry = RoutedState { delivery: DeliveryState::default(), checkpoint };
             let path = dir.join(file_name(source, 0));
             let name = path.display().to_string();
-            let image = StateFile::new(state, [entry]).encode();
+            let image = state.with_routed([entry]).encode();
             // A checkpoint beyond the limits of the format must not reach the disk.
             files.add(source, 0, name, Ok(&image));
             if let Some(error) = files.last().and_then(|file| file.state.as_ref().err()) {

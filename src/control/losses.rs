@@ -21,7 +21,7 @@ use crate::batch::{SourceKey, TopicName};
 use crate::shard::admin_command::{Answer, Refused};
 use crate::shard::driver::clock::wall;
 use crate::shard::mailbox::{ShardCommand, SharedSave};
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::statefile::store::SaveError;
 use crate::status::losses::{LedgerChange, Loss, LossLedger};
 use crate::status::reason;
@@ -184,12 +184,12 @@ impl Control {
     }
 
     /// Decides about the messages that a forced cutover has stranded, once these feeds copy again.
-    pub(super) fn review_stranded(&self, feeds: &[FeedSnapshot]) {
+    pub(super) fn review_stranded(&self, feeds: &[FeedReport]) {
         let ledgers = self.ledgers().into_iter();
         for (source, ledger) in ledgers.filter(|(_, ledger)| !ledger.losses.is_empty()) {
             let Some(mirror) = self.mirror(&source) else { continue };
             for loss in ledger.losses {
-                let copies = |feed: &&FeedSnapshot| {
+                let copies = |feed: &&FeedReport| {
                     feed.source == source && feed.condition.reason == reason::RUNNING.code
                 };
                 let partitions = feeds.iter().filter(copies).map(|it| (&it.upstream, it.partition));

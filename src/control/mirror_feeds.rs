@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::FeedId;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 
 #[derive(Default)]
 pub(crate) struct MirrorFeeds {
@@ -90,7 +90,7 @@ impl MirrorFeeds {
     }
 
     /// The topic and partition of each of these feeds that is ours and has copied a message.
-    pub fn copied<'a>(&self, feeds: impl Iterator<Item = &'a FeedSnapshot>) -> Vec<(usize, u32)> {
+    pub fn copied<'a>(&self, feeds: impl Iterator<Item = &'a FeedReport>) -> Vec<(usize, u32)> {
         let feeds = feeds.filter(|feed| feed.counters.messages > 0);
         feeds.filter_map(|feed| Some((self.topic_of(feed.id)?, feed.partition))).collect()
     }

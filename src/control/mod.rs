@@ -79,7 +79,7 @@ use self::stopping::Stopping;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
-use crate::shard::admin_command::{AdminRequest, SourceCommand};
+use crate::shard::admin_command::AdminCommand;
 use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::{BlockingCalls, FileFaults, StateDir};
 use crate::shard::driver::in_process::MakeBroker;
@@ -92,7 +92,7 @@ use crate::shard::driver::wake::{Listener, listen};
 use crate::shard::event::Input;
 use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
 use crate::shard::pin::PinError;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::traffic::TrafficByCluster;
@@ -124,8 +124,7 @@ pub(crate) struct ControlOptions {
     pub publish_group: PublishGroup,
     pub make_report: group::reports::MakeReport,
     /// Commands of the admin interface, and the socket that signals them.
-    pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
-    pub source_commands: Option<(Inbox<SourceCommand>, UnixStream)>,
+    pub commands: (Inbox<AdminCommand>, UnixStream),
     /// The captures that continue after changes that the database no longer has, and record a gap.
     pub accept_gap: Vec<SourceKey>,
     /// Replaces every cluster with a broker in the shard's thread, for benchmarks.
@@ -189,7 +188,7 @@ pub(crate) fn run(
     config: &Config,
     files: &StateFiles,
     mut options: ControlOptions,
-) -> Result<(Ended, Vec<ShardStatus>), StartError> {
+) -> Result<(Ended, Vec<ShardReport>), StartError> {
     let workers = SharedWorkers::new(std::mem::take(&mut options.workers));
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
@@ -244,8 +243,7 @@ pub(crate) fn run(
         if let Some(options) = options.reload {
             reload::spawn(&control, config, &workers, resolver, start.accept_gap, options);
         }
-        commands::serve(&control, options.commands, AdminCommands::handle);
-        commands::serve(&control, options.source_commands, AdminCommands::handle_source_command);
+        commands::serve(&control, options.commands);
         let ended = control.main_loop(config.daemon.drain_timeout).await;
         if let Some(group) = &control.group {
             group.await_left().await;
@@ -527,12 +525,12 @@ impl Control {
         self.wake.notify();
     }
 
-    fn handle_shard_status(&self, shard: u16, mut status: ShardStatus) {
+    fn handle_shard_status(&self, shard: u16, mut status: ShardReport) {
         for cluster in &status.clusters_awaiting_views {
             self.clusters.handle_several_nodes(cluster);
         }
         self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
-        self.review_stranded(&status.shard.feeds);
+        self.review_stranded(&status.feeds);
         if self.shards.handle_status(shard, status) {
             self.changed();
         }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::reason::{self, Reason, SESSION_REFUSALS};
+use crate::status::template::{AdviceTemplate, ConditionAdvice};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
@@ -65,7 +66,7 @@ impl NodeFindings {
     pub fn update(
         &mut self,
         sources: &[SourceClusters<'_>],
-        shards: &mut [ShardStatus],
+        shards: &mut [ShardReport],
         findings: &mut Vec<SourceFinding>,
         now: Now,
     ) {
@@ -100,12 +101,12 @@ impl NodeFindings {
 }
 
 fn reports_by_source<'a>(
-    shards: &'a mut [ShardStatus],
+    shards: &'a mut [ShardReport],
     findings: &'a mut [SourceFinding],
 ) -> BTreeMap<&'a SourceKey, SourceReports<'a>> {
     let mut all: BTreeMap<&SourceKey, SourceReports<'_>> = BTreeMap::new();
     for status in shards {
-        for feed in &mut status.shard.feeds {
+        for feed in &mut status.feeds {
             let reports = all.entry(&feed.source).or_default();
             reports.conditions.push(&mut feed.condition);
             reports.lag = reports.lag.saturating_add(feed.lag_messages);
@@ -132,7 +133,7 @@ impl SourceReports<'_> {
     fn withdraw_failover_advice(&mut self) {
         for condition in &mut self.conditions {
             if condition.reason == reason::UPSTREAM_UNREACHABLE.code {
-                condition.advice = reason::NODE_UNREACHABLE.advice;
+                condition.advice = ConditionAdvice::OfReason(reason::NODE_UNREACHABLE.advice);
             }
         }
     }
@@ -189,7 +190,7 @@ impl SourceMemory {
                 log_notice(source, reason, &detail);
             }
             let since = known.map_or(now.wall.0, |known| known.since);
-            self.shown.push(Condition { since, ..condition(reason, detail, now) });
+            self.shown.push(Condition::new((reason, detail), since));
         }
     }
 }
@@ -199,7 +200,7 @@ fn log_notice(source: &str, notice: Reason, detail: &str) {
     /// Operators select this name in `log_level`, so it must not change.
     const TARGET: &str = "tidegate::control::foreign_nodes";
     if notice == reason::FOREIGN_NODE {
-        let advice = notice.advice;
+        let advice = AdviceTemplate::from(notice.advice).to_string();
         let text = "an advertised node address is ignored";
         tracing::warn!(target: TARGET, %source, detail, advice, "{text}");
     } else if notice == reason::UPSTREAM_ONE_NODE {

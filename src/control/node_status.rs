@@ -5,7 +5,7 @@ use super::Control;
 use super::node_findings::SourceClusters;
 use crate::batch::TopicName;
 use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
 use crate::status::outcomes::printable;
 use crate::time::Now;
@@ -13,7 +13,7 @@ use crate::time::Now;
 /// `findings` must have all other findings already.
 pub(super) fn add(
     control: &Control,
-    shards: &mut [ShardStatus],
+    shards: &mut [ShardReport],
     findings: &mut Vec<SourceFinding>,
     now: Now,
 ) {

@@ -9,7 +9,7 @@ use crate::batch::FeedId;
 use crate::config::{BadRecordPolicy, MaxConnections, MirrorOptions};
 use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::snapshot::ShardSnapshot;
+use crate::shard::snapshot::ShardReport;
 
 pub(super) struct Policies {
     on_bad_record: BadRecordPolicy,
@@ -50,7 +50,7 @@ impl Policies {
     }
 
     /// Answers a shard's report with its part of the limit.
-    pub fn handle_status(&self, control: &Control, source: &str, status: &ShardSnapshot) {
+    pub fn handle_status(&self, control: &Control, source: &str, status: &ShardReport) {
         let Some(limit) = self.limit else { return };
         // The members of a group divide the limit by the partitions that they own.
         let share = control.group.as_ref().map(|group| group.status().share(source));
@@ -58,9 +58,11 @@ impl Policies {
         let limit = (limit / all as u64 * own as u64).max(1);
         let feeds = status.feeds.iter().filter(|feed| *feed.source == *source);
         let mut bandwidth = self.bandwidth.borrow_mut();
-        let Some(feed) = feeds.clone().next() else { return bandwidth.remove(status.shard) };
+        let Some(feed) = feeds.clone().next() else {
+            return bandwidth.remove(status.figures.shard);
+        };
         let now = control.clock.now().mono;
-        let rate = bandwidth.handle_report(limit, now, status.shard, ShardUsage::of(feeds));
-        control.shards.send(status.shard, Input::Mirror(feed.id, MirrorEvent::Rate(rate)));
+        let rate = bandwidth.handle_report(limit, now, status.figures.shard, ShardUsage::of(feeds));
+        control.shards.send(status.figures.shard, Input::Mirror(feed.id, MirrorEvent::Rate(rate)));
     }
 }

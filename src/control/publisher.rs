@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 
 /// Time between two publications while a shard fails to report. It is longer than the time between
 /// a shard's reports, each round of which counts as a change.
@@ -16,7 +16,7 @@ const PAUSE_FACTOR: u32 = 9;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Receives the latest status of every shard that has reported, and all current findings.
-pub(crate) type Publish = Box<dyn FnMut(Vec<ShardStatus>, Vec<SourceFinding>)>;
+pub(crate) type Publish = Box<dyn FnMut(Vec<ShardReport>, Vec<SourceFinding>)>;
 
 pub(super) struct Publisher {
     publish: Publish,
@@ -56,7 +56,7 @@ impl Publisher {
         self.paused_until = self.published_at.map(|at| now + pause(at));
     }
 
-    pub fn publish(&mut self, mut shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
+    pub fn publish(&mut self, mut shards: Vec<ShardReport>, mut findings: Vec<SourceFinding>) {
         super::cut_over::show_alone(&mut shards, &mut findings);
         (self.publish)(shards, findings);
     }

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use super::import::{self, Imports};
+use super::requests::ReopenCommand;
 use super::security::SecurityFindings;
 use super::sources::{self, SourceStartInputs};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
@@ -30,11 +31,11 @@ use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::config::{Config, ConfigDifference, RoutedPlan};
-use crate::shard::admin_command::{Answer, Refused, Reopen, ReopenCommand};
+use crate::shard::admin_command::{Answer, Refused, Reopen};
 use crate::shard::driver::files;
 use crate::shard::driver::resolve::ResolverThread;
 use crate::shard::mailbox::ShardCommand;
-use crate::shard::snapshot::ShardStatus;
+use crate::shard::snapshot::ShardReport;
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
@@ -55,7 +56,7 @@ pub(crate) trait ReloadObserver {
     fn handle_begin(&mut self) -> Load;
     /// The old sources have stopped, and those of `config` are about to start. Returns where their
     /// webhook listeners count. A refused reload skips this step, and a retry takes no other.
-    fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts;
+    fn handle_config(&mut self, config: &Config, shards: &[ShardReport]) -> RequestCounts;
     fn handle_end(&mut self, report: ReloadReport);
 }
 

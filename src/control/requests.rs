@@ -6,9 +6,16 @@ use std::io;
 use std::os::unix::net::UnixStream;
 
 use super::{Control, source_lock};
-use crate::shard::admin_command::{Refused, Reopen, ReopenCommand};
+use crate::batch::SourceKey;
+use crate::shard::admin_command::{AnswerCallback, Refused, Reopen};
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::wake::Listener;
+
+pub(super) struct ReopenCommand {
+    pub source: SourceKey,
+    pub purpose: Reopen,
+    pub reply: AnswerCallback,
+}
 
 /// The most commands that may wait for the task.
 const MAX_WAITING: usize = 64;

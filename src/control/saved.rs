@@ -19,7 +19,7 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::routed::{ResetGap, RoutedFeedSpec};
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RESET_KIND, RoutedState};
-use crate::statefile::{FeedState, OpaqueState, SourceState, StateFiles};
+use crate::statefile::{FeedState, OpaqueState, StateFile, StateFiles};
 use crate::time::UnixMicros;
 
 /// Everything saved of one mirror.
@@ -32,7 +32,7 @@ pub struct SavedSource {
     /// The entries that each shard's file must keep until their feeds run, by shard number.
     pub carried: Vec<(u16, Vec<FeedState>)>,
     /// Files to write before the feeds start, in this order.
-    pub moved: Vec<SourceState>,
+    pub moved: Vec<StateFile>,
     /// Unreadable files to set aside before the feeds start.
     pub set_aside: Vec<String>,
 }
@@ -65,7 +65,7 @@ pub(crate) fn copy_to_new_shards(
 ) -> Result<SavedSource, String> {
     let found = found.of(&plan.key);
     refuse_routed_entries(&found)?;
-    let files: Vec<&SourceState> = found.usable().collect();
+    let files: Vec<&StateFile> = found.usable().collect();
     let mut saved = SavedSource::default();
     if plan.on_corrupt_state != OnCorruptState::Fail || !sabotage::is(Sabotage::ResetOnCorruptState)
     {
@@ -103,9 +103,9 @@ pub(crate) fn copy_to_new_shards(
         let stays = |feed: &&FeedState| home(feed) == Some(shard) || entries.holds(shard, feed);
         saved.feeds.iter().filter(stays).cloned().collect()
     };
-    let moved = receiving.into_iter().map(|shard| SourceState {
+    let moved = receiving.into_iter().map(|shard| StateFile {
         feeds: kept(shard),
-        ..SourceState::empty(SourceKey::clone(&plan.key), shard, saved.generation, now.0)
+        ..StateFile::empty(SourceKey::clone(&plan.key), shard, saved.generation, now.0)
     });
     saved.moved = moved.collect();
     saved.carried = carried.into_iter().collect();
@@ -115,7 +115,7 @@ pub(crate) fn copy_to_new_shards(
 /// Adds a write for each of `files` that would still hold an entry which another shard carries.
 fn remove_from_old_shards<'a>(
     saved: &mut SavedSource,
-    files: impl Iterator<Item = &'a SourceState>,
+    files: impl Iterator<Item = &'a StateFile>,
     now: UnixMicros,
 ) {
     let key = |it: &FeedState| (it.upstream.clone(), it.downstream.clone(), it.partition);
@@ -130,8 +130,8 @@ fn remove_from_old_shards<'a>(
         let stays = |it: &&FeedState| homes.get(&key(it)).is_none_or(|home| *home == file.shard);
         if !file.feeds.iter().all(|entry| stays(&entry)) {
             let feeds = file.feeds.iter().filter(stays).cloned().collect();
-            let empty = SourceState::empty(file.source.clone(), file.shard, generation, now.0);
-            cleared.push(SourceState { feeds, ..empty });
+            let empty = StateFile::empty(file.source.clone(), file.shard, generation, now.0);
+            cleared.push(StateFile { feeds, ..empty });
         }
     }
     if !cleared.is_empty() {
@@ -143,7 +143,7 @@ fn remove_from_old_shards<'a>(
 /// A mirror's saves would drop the entries of a routed source that had its key before.
 pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     for file in found.iter() {
-        let mut opaque = found.opaque(&file.source, file.shard).iter();
+        let mut opaque = file.state.iter().flat_map(|state| &state.opaque_entries);
         let other = match (&file.state, opaque.find(|entry| entry.checkpoint.kind != RESET_KIND)) {
             (Ok(state), _) if !state.captures.is_empty() => "a Postgres capture".to_owned(),
             (_, Some(entry)) => format!("a source of kind {:?}", entry.checkpoint.kind),
@@ -162,7 +162,7 @@ pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
 struct EntriesByShard<'a>(BTreeMap<(u16, &'a TopicName, &'a TopicName, u32), &'a FeedState>);
 
 impl<'a> EntriesByShard<'a> {
-    fn of(files: &[&'a SourceState]) -> EntriesByShard<'a> {
+    fn of(files: &[&'a StateFile]) -> EntriesByShard<'a> {
         let all = files.iter().flat_map(|&file| file.feeds.iter().map(move |it| (file.shard, it)));
         let all = all.map(|(shard, it)| ((shard, &it.upstream, &it.downstream, it.partition), it));
         EntriesByShard(all.collect())
@@ -187,7 +187,7 @@ fn to_set_aside(found: &[FoundFile], policy: OnCorruptState) -> Result<Vec<Strin
 
 /// Everything saved of one routed source. It runs on one shard; the file of any other shard is
 /// never written again, and its entry loses against every later save.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SavedRouted {
     /// The newest entry of its replication slot, or of its kind if it has no slot.
     pub entry: Option<RoutedState>,
@@ -336,7 +336,6 @@ mod tests {
     use super::*;
     use crate::batch::DeltaPiece;
     use crate::config::TopicPlan;
-    use crate::shard::saved::{SourceStart, source_start};
     use crate::statefile::{CaptureState, Counters};
 
     fn plan(policy: OnCorruptState) -> MirrorPlan {
@@ -367,25 +366,32 @@ mod tests {
 
     fn file(shard: u16, generation: u64, feeds: Vec<FeedState>) -> FoundFile {
         let source: SourceKey = "orders".into();
-        let state = SourceState {
+        let state = StateFile {
             source: source.clone(),
             shard,
             generation,
             saved_at: 1,
             feeds,
             captures: Vec::new(),
+            opaque_entries: Vec::new(),
+            snapshots: Vec::new(),
         };
         FoundFile { source, shard, file: format!("orders.{shard}.state"), state: Ok(state) }
     }
 
+    type SourceStart = Result<SavedSource, String>;
+
     fn start(plan: &MirrorPlan, found: &[FoundFile], shards: u16) -> SourceStart {
-        source_start(plan, 0, found, shards, UnixMicros(9))
+        // With this many topics, each begins on the shard of its number.
+        let placement = Placement { topics: usize::MAX, shards };
+        let files = found.to_vec().into();
+        copy_to_new_shards(plan, &Selection::default(), 0, &files, placement, UnixMicros(9))
     }
 
     fn ready(start: SourceStart) -> SavedSource {
         match start {
-            SourceStart::Ready(saved) => saved,
-            SourceStart::Broken(why) => panic!("broken: {why}"),
+            Ok(saved) => saved,
+            Err(why) => panic!("broken: {why}"),
         }
     }
 
@@ -399,37 +405,10 @@ mod tests {
         ];
         let source =
             |topics: &[&str]| std::sync::Arc::new(crate::control::provision::sample_plan(topics));
-        let daemon = crate::config::DaemonPlan {
-            state_dir: "/nowhere".into(),
-            shards: crate::config::Shards::Auto,
-            max_buffered_bytes: 0,
-            drain_timeout: std::time::Duration::ZERO,
-            core_dumps: false,
-            log_format: None,
-            log_level: String::new(),
-        };
         let mut other = crate::control::provision::sample_plan(&["x", "y"]);
         other.key = "before".into();
         let sources = vec![std::sync::Arc::new(other), source(&["b", "a"])];
-        let plan = Config {
-            file: None,
-            service: None,
-            daemon,
-            has_auto_buffers: false,
-            admin: None,
-            admin_tls: None,
-            iggy_api: None,
-            coordination: None,
-            clusters: Default::default(),
-            access: Default::default(),
-            imports: Default::default(),
-            mirrors: sources,
-            mirror_options: Default::default(),
-            routed: Vec::new(),
-            warnings: Vec::new(),
-            refused: Vec::new(),
-            settings: Default::default(),
-        };
+        let plan = Config { mirrors: sources, ..Config::empty() };
         let known: Vec<_> = known_feeds(&plan, &found).into_iter().collect();
         assert_eq!(known, [(0, 0), (1, 0), (2, 0), (3, 0), (3, 1), (3, 3)]);
     }
@@ -507,7 +486,7 @@ mod tests {
         let found = [file(0, 4, vec![entry(0, 1)]), torn];
         assert!(matches!(
             start(&plan(OnCorruptState::Fail), &found, 2),
-            SourceStart::Broken(why) if why.contains("orders.1.state")
+            Err(why) if why.contains("orders.1.state")
         ));
         let saved = ready(start(&plan(OnCorruptState::Reset), &found, 2));
         assert_eq!(saved.set_aside, ["orders.1.state"]);
@@ -540,7 +519,7 @@ mod tests {
         }
         assert!(matches!(
             start(&plan(OnCorruptState::Fail), &[capture], 2),
-            SourceStart::Broken(why) if why.contains("orders.0.state") && why.contains("reset")
+            Err(why) if why.contains("orders.0.state") && why.contains("reset")
         ));
     }
 
@@ -594,7 +573,7 @@ mod tests {
         let mut files = StateFiles::default();
         for (shard, entries) in (0..).zip(shards) {
             let FoundFile { file, state, .. } = file(shard, 7 + u64::from(shard), Vec::new());
-            let image = crate::statefile::StateFile::new(state.unwrap(), entries.to_vec()).encode();
+            let image = state.unwrap().with_routed(entries.to_vec()).encode();
             files.add("orders", shard, file, Ok(&image));
         }
         files

@@ -2,7 +2,7 @@
 //! last until the daemon stops, and the source stays `Running`.
 
 use crate::config::Config;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::{condition, reason};
 use crate::time::Now;
 
@@ -21,7 +21,7 @@ impl SecurityFindings {
 
     /// Those of the sources whose feed has reported. A finding alone would show its source as
     /// `Running` before it has started.
-    pub(super) fn of_reported(&self, shards: &[ShardStatus]) -> Vec<SourceFinding> {
+    pub(super) fn of_reported(&self, shards: &[ShardReport]) -> Vec<SourceFinding> {
         let feeds = || shards.iter().flat_map(|shard| &shard.routed);
         let has_feed = |finding: &&SourceFinding| feeds().any(|feed| feed.source == finding.source);
         self.0.iter().filter(has_feed).cloned().collect()

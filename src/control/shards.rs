@@ -8,16 +8,16 @@ use std::io;
 use std::sync::Arc;
 
 use super::ControlOptions;
-use crate::batch::FeedId;
-use crate::batch::TopicName;
+use crate::batch::{FeedId, TopicName};
 use crate::config::Config;
 use crate::pg_wire::Lsn;
 use crate::shard::driver::files::StateDir;
 use crate::shard::driver::resolve::ResolverThread;
 use crate::shard::driver::shard::{ShardStart, start_thread};
 use crate::shard::mailbox::{ChannelSender, ShardCommand, ShardMessage, mailbox};
+use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
+use crate::shard::snapshot::{FeedReport, ShardReport};
 use crate::workers::Port;
 
 /// Capacity of each shard's mailbox.
@@ -29,7 +29,7 @@ pub(super) struct ShardSet(Vec<RefCell<ShardHandle>>);
 struct ShardHandle {
     sender: ChannelSender<ShardCommand>,
     backlog: VecDeque<ShardCommand>,
-    status: Option<ShardStatus>,
+    status: Option<ShardReport>,
     /// Whether the shard has reported since the last time that all shards had.
     has_new_status: bool,
     drained: bool,
@@ -46,11 +46,15 @@ impl ShardSet {
         to_control: &ChannelSender<(u16, ShardMessage)>,
     ) -> io::Result<ShardSet> {
         let buffer_limit = options.sizing.buffers / u64::from(options.sizing.shards().max(1));
+        let pacing = match options.in_process {
+            Some(_) => Pacing::Off,
+            None => Pacing::SharedBy(options.sizing.shards()),
+        };
         let mut shards = Vec::new();
         for (shard, cpu) in (0..).zip(&options.sizing.cpus) {
             let (sender, inbox, signal) = mailbox(TO_SHARD)?;
             let start = ShardStart {
-                shard,
+                pipeline: PipelineConfig { shard, buffer_limit, seed: fastrand::u64(..), pacing },
                 cpu: options.sizing.is_pinned.then_some(*cpu),
                 runtimes: options.runtimes.clone(),
                 clusters: config.clusters.clone(),
@@ -61,15 +65,8 @@ impl ShardSet {
                 inbox: (inbox, signal),
                 post: to_control.clone(),
             };
-            let pipeline = PipelineConfig { shard, buffer_limit, seed: fastrand::u64(..) };
-            // A broker in the shard's own thread has no link that pacing could protect.
-            let paced_shards = options.in_process.is_none().then(|| options.sizing.shards());
-            let make = move || match paced_shards {
-                Some(shards) => Pipeline::with_pacing(pipeline, shards),
-                None => Pipeline::new(pipeline),
-            };
             // The thread is not joined: its last message reports that it has ended.
-            drop(start_thread(start, make)?);
+            drop(start_thread(start)?);
             let backlog = VecDeque::new();
             shards.push(ShardHandle {
                 sender,
@@ -110,10 +107,10 @@ impl ShardSet {
 
     /// Keeps the status. Returns whether to publish early, because every shard has a new status, or
     /// because a mirror feed was added, removed or changed its condition.
-    pub fn handle_status(&self, shard: u16, status: ShardStatus) -> bool {
-        let conditions = |status: &ShardStatus| {
-            let of = |feed: &FeedSnapshot| (feed.condition.status, feed.condition.reason);
-            status.shard.feeds.iter().map(of).collect::<Vec<_>>()
+    pub fn handle_status(&self, shard: u16, status: ShardReport) -> bool {
+        let conditions = |status: &ShardReport| {
+            let of = |feed: &FeedReport| (feed.condition.status, feed.condition.reason);
+            status.feeds.iter().map(of).collect::<Vec<_>>()
         };
         let now = conditions(&status);
         let before = self.0[usize::from(shard)].borrow_mut().status.replace(status);
@@ -128,13 +125,13 @@ impl ShardSet {
     /// Takes a source out of the shard's latest status, which is older than its removal.
     pub fn handle_removed(&self, shard: u16, source: &str) {
         if let Some(status) = &mut self.0[usize::from(shard)].borrow_mut().status {
-            status.shard.feeds.retain(|feed| *feed.source != *source);
+            status.feeds.retain(|feed| *feed.source != *source);
             status.routed.retain(|feed| *feed.source != *source);
         }
     }
 
     /// The latest status of every shard that has reported.
-    pub fn statuses(&self) -> Vec<ShardStatus> {
+    pub fn statuses(&self) -> Vec<ShardReport> {
         self.0.iter().filter_map(|shard| shard.borrow().status.clone()).collect()
     }
 
@@ -168,7 +165,7 @@ impl ShardSet {
 
     pub fn log_final_positions(&self) {
         let statuses = self.statuses();
-        for feed in statuses.iter().flat_map(|status| &status.shard.feeds) {
+        for feed in statuses.iter().flat_map(|status| &status.feeds) {
             tracing::info!(
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
                 position = feed.position, durable = feed.durable_position, delta = feed.delta,

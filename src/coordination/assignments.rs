@@ -127,11 +127,11 @@ impl Assignments {
         mut file: StateFile,
         is_exact: bool,
     ) -> Result<(), String> {
-        let source = file.state.source.clone();
-        let saved_at = file.state.saved_at;
+        let source = file.source.clone();
+        let saved_at = file.saved_at;
         let mut awaited = BTreeSet::new();
         let acks = SavedAcks::of_entries(&file.opaque_entries);
-        for entry in std::mem::take(&mut file.state.feeds) {
+        for entry in std::mem::take(&mut file.feeds) {
             let unit = of_entry(&source, &entry);
             // The entry includes what an earlier save still waits for.
             if self.saves.iter().any(|(_, earlier)| earlier.contains(&unit)) {
@@ -149,7 +149,7 @@ impl Assignments {
         }
         // The acks are in the records of their partitions now.
         file.opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
-        if !file.state.captures.is_empty() || !file.opaque_entries.is_empty() {
+        if !file.captures.is_empty() || !file.opaque_entries.is_empty() {
             let unit = Unit::of_source(&source);
             let new = Record { file: Some(file), ..Record::default() };
             let size = new.encode().len();

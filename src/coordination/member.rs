@@ -252,7 +252,7 @@ impl Member {
 
     /// Takes a shard's state file. [`Output::Saved`] follows.
     pub fn save(&mut self, id: SaveId, file: StateFile) {
-        let is_exact = self.offers.get(&file.state.source).is_none_or(|offer| offer.is_exact);
+        let is_exact = self.offers.get(&file.source).is_none_or(|offer| offer.is_exact);
         let taken = match self.joined {
             Some(_) => self.assignments.handle_save(id, file, is_exact),
             None => Err(NO_LEASE.to_owned()),

@@ -16,7 +16,7 @@ use crate::statefile::control::{self, ControlState, Fact, FactKey, TopicPair, To
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
-use crate::statefile::{FeedState, SourceState, StateFile, StateFiles, format};
+use crate::statefile::{FeedState, StateFile, StateFiles, format};
 
 /// The first byte of a record.
 const VERSION: u8 = 1;
@@ -32,7 +32,7 @@ pub(crate) struct Record {
 impl Record {
     /// The position of a partition.
     pub fn entry(&self) -> Option<&FeedState> {
-        self.file.as_ref()?.state.feeds.first()
+        self.file.as_ref()?.feeds.first()
     }
 
     /// `saved_at` is in microseconds since the Unix epoch.
@@ -44,7 +44,7 @@ impl Record {
         saved_at: u64,
     ) {
         self.control.starts.clear();
-        let state = SourceState { feeds: vec![entry], ..no_entries(source, saved_at) };
+        let state = StateFile { feeds: vec![entry], ..no_entries(source, saved_at) };
         self.file = Some(SavedAcks::file(acks, state));
     }
 
@@ -52,8 +52,10 @@ impl Record {
         let control = (!self.control.is_empty()).then(|| self.control.encode());
         let (file, acks) = match &self.file {
             Some(file) if self.entry().is_some() && !file.opaque_entries.is_empty() => {
-                let acks = StateFile { state: no_entries(&file.state.source, 0), ..file.clone() };
-                (Some(StateFile::new(file.state.clone(), []).encode()), Some(acks.encode()))
+                let mut position = file.clone();
+                let opaque_entries = std::mem::take(&mut position.opaque_entries);
+                let acks = StateFile { opaque_entries, ..no_entries(&file.source, 0) };
+                (Some(position.encode()), Some(acks.encode()))
             }
             file => (file.as_ref().map(StateFile::encode), None),
         };
@@ -88,21 +90,18 @@ impl Record {
         let [control, file] = parts.map(|part| part.map(format::with_padding));
         let fault = |error: format::FormatError| error.fault;
         let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;
-        let file = file
-            .map(|it| format::decode_up_to_version(format::LATEST_VERSION, &it, ""))
-            .transpose();
+        let file = file.map(|it| format::decode(&it, "")).transpose();
         let record = Record { control: control.unwrap_or_default(), file: file.map_err(fault)? };
-        let is_own =
-            |StateFile { state, opaque_entries: opaque, .. }: &StateFile| match &state.feeds[..] {
-                [] => unit.topic.is_none(),
-                [entry] => {
-                    of_entry(&state.source, entry) == *unit
-                        && state.captures.is_empty()
-                        && opaque.is_empty()
-                }
-                _ => false,
-            };
-        match record.file.iter().all(|file| file.state.source == unit.source && is_own(file)) {
+        let is_own = |state: &StateFile| match &state.feeds[..] {
+            [] => unit.topic.is_none(),
+            [entry] => {
+                of_entry(&state.source, entry) == *unit
+                    && state.captures.is_empty()
+                    && state.opaque_entries.is_empty()
+            }
+            _ => false,
+        };
+        match record.file.iter().all(|file| file.source == unit.source && is_own(file)) {
             true if rest.is_empty() => Ok(record),
             true => record.with_acks(rest),
             false => Err(Fault::BadBody("it holds the position of something else".into())),
@@ -112,11 +111,11 @@ impl Record {
     /// Adds the acks that follow the two parts of a partition's record.
     fn with_acks(self, bytes: &[u8]) -> Result<Record, Fault> {
         let image = format::with_padding(bytes);
-        let acks = format::decode_up_to_version(format::LATEST_VERSION, &image, "");
+        let acks = format::decode(&image, "");
         let acks = SavedAcks::of_entries(&acks.map_err(|error| error.fault)?.opaque_entries);
-        match self.file.filter(|file| acks.is_some() && !file.state.feeds.is_empty()) {
+        match self.file.filter(|file| acks.is_some() && !file.feeds.is_empty()) {
             Some(file) => {
-                let file = Some(SavedAcks::file(acks.as_ref(), file.state));
+                let file = Some(SavedAcks::file(acks.as_ref(), file));
                 Ok(Record { control: self.control, file })
             }
             None => {
@@ -195,7 +194,7 @@ pub(crate) fn split(
     });
     let routed: Vec<_> = files.newest_slots(source).into_iter().chain(opaque).collect();
     if !routed.is_empty() {
-        let file = Some(StateFile::new(no_entries(source, saved_at), routed));
+        let file = Some(no_entries(source, saved_at).with_routed(routed));
         records.insert(Unit::of_source(source), Record { file, ..Record::default() });
     }
     Ok(records)
@@ -212,23 +211,23 @@ pub(crate) fn join<'a>(
         let Record { control, file } = Record::decode(unit, bytes)?;
         all.control.append(control);
         match (&mut all.file, file) {
-            (Some(StateFile { state, opaque_entries, .. }), Some(file)) => {
-                opaque_entries.extend(file.opaque_entries);
-                state.saved_at = state.saved_at.max(file.state.saved_at);
-                state.feeds.extend(file.state.feeds);
+            (Some(state), Some(file)) => {
+                state.opaque_entries.extend(file.opaque_entries);
+                state.saved_at = state.saved_at.max(file.saved_at);
+                state.feeds.extend(file.feeds);
             }
             (first @ None, file) => *first = file,
             (Some(_), None) => {}
         }
     }
-    if let Some(StateFile { state, opaque_entries, .. }) = &mut all.file {
+    if let Some(state) = &mut all.file {
         state.source = source.clone();
         state.shard = 0;
         state.generation = 0;
         // A file has a single entry for the acks of all its partitions.
-        if let Some(acks) = SavedAcks::of_entries(opaque_entries.iter()) {
-            opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
-            opaque_entries.extend(SavedAcks::file(Some(&acks), state.clone()).opaque_entries);
+        if let Some(acks) = SavedAcks::of_entries(&state.opaque_entries) {
+            state.opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
+            *state = SavedAcks::file(Some(&acks), state.clone());
         }
     }
     Ok(all)
@@ -239,8 +238,8 @@ impl Record {
     /// record of a routed source names the shard that has saved it.
     pub fn add_to(&self, source: &SourceKey, files: &mut StateFiles) {
         if let Some(file) = &self.file {
-            let name = format!("etcd/{}", file_name(source, file.state.shard));
-            files.add(source, file.state.shard, name, Ok(&file.encode()));
+            let name = format!("etcd/{}", file_name(source, file.shard));
+            files.add(source, file.shard, name, Ok(&file.encode()));
         }
         if !self.control.is_empty() {
             let name = format!("etcd/{}", control::file_name(source));
@@ -249,11 +248,8 @@ impl Record {
     }
 }
 
-pub(crate) fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
-    let source = source.clone();
-    let feeds = Vec::new();
-    let captures = Vec::new();
-    SourceState { source, shard: 0, generation: 0, saved_at, feeds, captures }
+pub(crate) fn no_entries(source: &SourceKey, saved_at: u64) -> StateFile {
+    StateFile::empty(source.clone(), 0, 0, saved_at)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::outages::{AffectedPart, OutagePlace, Outages};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SourceFinding};
+use crate::shard::snapshot::{FeedReport, RoutedReport, ShardReport, SourceFinding};
 use crate::status::advice::Advisor;
 use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
@@ -47,7 +47,7 @@ impl Announcer {
     }
 
     /// A reload starts new feeds `now`. Forgets the feeds that `shards` no longer show.
-    pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardStatus]) {
+    pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardReport]) {
         self.started_at = now;
         self.advisor = advisor;
         self.forget_absent(shards);
@@ -64,8 +64,8 @@ impl Announcer {
     }
 
     /// Forgets the feeds that `shards` no longer show, and ends their outages.
-    pub(super) fn forget_absent(&mut self, shards: &[ShardStatus]) {
-        let mirrors = shards.iter().flat_map(|it| &it.shard.feeds).map(|feed| feed.id);
+    pub(super) fn forget_absent(&mut self, shards: &[ShardReport]) {
+        let mirrors = shards.iter().flat_map(|it| &it.feeds).map(|feed| feed.id);
         let routed = shards.iter().flat_map(|it| &it.routed).map(|feed| feed.id);
         let kept: HashSet<FeedId> = mirrors.chain(routed).collect();
         for (id, _) in self.feeds.extract_if(|id, _| !kept.contains(id)) {
@@ -77,12 +77,12 @@ impl Announcer {
     }
 
     /// Logs the changes since the last call.
-    pub(crate) fn log_changes(&mut self, shards: &[ShardStatus], findings: &[SourceFinding]) {
-        for (status, feed) in shards.iter().flat_map(|it| repeat(it).zip(&it.shard.feeds)) {
+    pub(crate) fn log_changes(&mut self, shards: &[ShardReport], findings: &[SourceFinding]) {
+        for feed in shards.iter().flat_map(|it| &it.feeds) {
             let now = (feed.condition.status, feed.condition.reason);
             if self.feeds.insert(feed.id, now) != Some(now) {
                 let topic = feed.upstream.to_string();
-                let advice = self.advisor.fill(feed.condition.advice, &feed.names());
+                let advice = self.advisor.fill(&feed.condition.advice, &feed.names());
                 let at = OutagePlace {
                     source: &feed.source,
                     topic: &topic,
@@ -92,7 +92,7 @@ impl Announcer {
                 self.log_condition(AffectedPart::Feed(feed.id), at, &feed.condition);
             }
             self.announce_gaps(feed);
-            self.announce_epoch(feed, &status.offsets.maps);
+            self.announce_epoch(feed);
         }
         for feed in shards.iter().flat_map(|status| &status.routed) {
             self.announce_routed(feed);
@@ -110,7 +110,7 @@ impl Announcer {
             let key = (source.clone(), topic.clone());
             let now = (condition.status, condition.reason);
             if !before.get(&key).is_some_and(|known| known.contains(&now)) {
-                let advice = self.advisor.fill(condition.advice, &finding.names());
+                let advice = self.advisor.fill(&condition.advice, &finding.names());
                 let at = OutagePlace { source, topic: &topic, partition: None, advice: &advice };
                 let part = AffectedPart::Finding(source.clone(), topic.clone());
                 self.log_condition(part, at, condition);
@@ -152,10 +152,10 @@ impl Announcer {
     }
 
     /// Logs a new epoch: after a lost tail, a refill or a new history, messages repeat or differ.
-    fn announce_epoch(&mut self, feed: &FeedSnapshot, maps: &FeedMaps) {
+    fn announce_epoch(&mut self, feed: &FeedReport) {
         let known = self.epochs.insert(feed.id, feed.epoch);
         if known.is_some_and(|known| known < feed.epoch) {
-            let cause = maps.get(&feed.id).and_then(|it| it.epoch_cause.as_deref());
+            let cause = feed.offset_map.as_ref().and_then(|it| it.epoch_cause.as_deref());
             tracing::warn!(
                 target: LOG_TARGET,
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
@@ -166,7 +166,7 @@ impl Announcer {
         }
     }
 
-    fn announce_routed(&mut self, feed: &RoutedSnapshot) {
+    fn announce_routed(&mut self, feed: &RoutedReport) {
         let now = (feed.condition.status, feed.condition.reason);
         if self.feeds.insert(feed.id, now) != Some(now) {
             let advice = feed.advice(&self.advisor).to_string();
@@ -197,7 +197,7 @@ impl Announcer {
         }
     }
 
-    fn announce_gaps(&mut self, feed: &FeedSnapshot) {
+    fn announce_gaps(&mut self, feed: &FeedReport) {
         let fresh = feed.gaps.iter().filter(|gap| gap.found_at >= self.started_at).count();
         // The gap records that a failback writes for stranded messages are not counted.
         let news = self.news(feed.id, feed.counters.gaps, fresh.min(feed.counters.gaps as usize));
@@ -226,8 +226,8 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::*;
-    use crate::admin::fixture::{START, capture, condition, shard};
-    use crate::shard::snapshot::{CaptureSnapshot, LsnGap};
+    use crate::admin::fixture::{START, capture, condition, shard, slot};
+    use crate::shard::snapshot::{LsnGap, RoutedReport};
 
     #[derive(Clone, Default)]
     struct Page(Arc<Mutex<Vec<u8>>>);
@@ -243,13 +243,13 @@ mod tests {
     }
 
     /// The lines that this capture adds to the log.
-    fn said(announcer: &mut Announcer, capture: &CaptureSnapshot) -> Vec<String> {
+    fn said(announcer: &mut Announcer, capture: &RoutedReport) -> Vec<String> {
         let page = Page::default();
         let paper = page.clone();
         let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || paper.clone());
         let mut snapshot = shard(0, 1, Vec::new());
-        snapshot.captures = vec![capture.clone()];
-        tracing::subscriber::with_default(log.finish(), || announcer.announce(&[snapshot], &[]));
+        snapshot.routed = vec![capture.clone()];
+        tracing::subscriber::with_default(log.finish(), || announcer.log_changes(&[snapshot], &[]));
         let bytes = page.0.lock().expect("no writer panics").clone();
         String::from_utf8(bytes).expect("text").lines().map(str::to_owned).collect()
     }
@@ -301,8 +301,8 @@ mod tests {
         said(&mut announcer, &shop);
         let why = "given up by the operator".to_owned();
         let gap = LsnGap { first: 0x1_0000_0010, last: 0x1_0000_0030, found_at: START + 5, why };
-        shop.gaps.push(gap);
-        shop.counters.gaps += 1;
+        slot(&mut shop).gaps.push(gap);
+        slot(&mut shop).gap_count += 1;
         shop.epoch += 1;
         let lines = said(&mut announcer, &shop);
         let [gap, epoch] = &lines[..] else { panic!("{lines:?}") };

@@ -102,7 +102,7 @@ impl LastSeen {
                 feed["upstream_end"].as_u64()?,
             ))
         });
-        let own = source.feeds.iter().map(|it| &it.snapshot).filter(|it| it.knows_end);
+        let own = source.feeds.iter().map(|it| &it.report).filter(|it| it.knows_end);
         let own = own
             .map(|it| (&*it.upstream.stream, &*it.upstream.topic, it.partition, it.upstream_end));
         for (stream, topic, partition, end) in others.chain(own) {
@@ -115,7 +115,7 @@ impl LastSeen {
     /// or cut off from upstream reports only some of them, so earlier entries are kept unless it
     /// has been copying since the previous update.
     fn update_left_out(&mut self, source: &SourceOverview) {
-        let feeds = || source.feeds.iter().map(|feed| &feed.snapshot);
+        let feeds = || source.feeds.iter().map(|feed| &feed.report);
         let is_copying = source.condition.status == Status::Running
             || feeds().any(|feed| feed.condition.status == Status::Running);
         let was_copying = std::mem::replace(&mut self.was_copying, is_copying);

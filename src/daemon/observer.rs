@@ -15,7 +15,7 @@ use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, RefusedSource};
 use crate::control::reload::{Load, ReloadObserver};
 use crate::shard::driver::clock::wall;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status, reason};
@@ -57,7 +57,7 @@ impl Observer {
         }
     }
 
-    pub fn publish(&mut self, mut shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
+    pub fn publish(&mut self, mut shards: Vec<ShardReport>, mut findings: Vec<SourceFinding>) {
         findings.extend_from_slice(&self.refused);
         let info = self.cache.overview().info.clone();
         for feed in shards.iter_mut().flat_map(|shard| &mut shard.routed) {
@@ -108,7 +108,7 @@ impl ReloadObserver for Observer {
         Box::new(move || load(&file))
     }
 
-    fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts {
+    fn handle_config(&mut self, config: &Config, shards: &[ShardReport]) -> RequestCounts {
         let info = self.cache.overview().info.reloaded(config);
         let now = wall().0;
         let requests = info.requests.clone();
@@ -173,8 +173,7 @@ fn warn(warnings: &[ConfigError]) {
 fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
     let finding = |RefusedSource { key, errors, .. }: &RefusedSource| {
         let detail = errors.iter().map(ConfigError::in_one_line).collect::<Vec<_>>().join(" | ");
-        let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;
-        let condition = Condition { status, reason: code, detail, advice, since };
+        let condition = Condition::new((reason::SOURCE_REFUSED, detail), since);
         SourceFinding { source: key.clone(), topic: None, condition }
     };
     config.refused.iter().map(finding).collect()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::SourceKey;
-use crate::shard::snapshot::ShardStatus;
+use crate::shard::snapshot::ShardReport;
 use crate::status::outcomes::{MessageOutcome, OutcomeCount};
 use crate::time::Millis;
 
@@ -20,7 +20,7 @@ pub(super) struct OutcomeLog(BTreeMap<(SourceKey, MessageOutcome, &'static str),
 
 impl OutcomeLog {
     /// `is_last`: the daemon is stopping, so no line can wait.
-    pub fn log(&mut self, shards: &[ShardStatus], now: Millis, is_last: bool) {
+    pub fn log(&mut self, shards: &[ShardReport], now: Millis, is_last: bool) {
         let before = std::mem::take(&mut self.0);
         for feed in shards.iter().flat_map(|shard| &shard.routed) {
             for entry in feed.outcomes.entries() {

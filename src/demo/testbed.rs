@@ -244,8 +244,9 @@ mod tests {
     fn the_configuration_is_one_the_mirror_accepts() {
         let testbed = DemoTestbed::build(10, 3, ServerVersions::default()).expect("a testbed");
         let text = testbed.config();
-        let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
-        assert_eq!(plan.sources.len(), 1);
+        let plan =
+            config::Config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
+        assert_eq!(plan.mirrors.len(), 1);
         assert_eq!(plan.daemon.state_dir, testbed.dir.state_dir());
         let dir = testbed.dir.path().to_owned();
         assert!(dir.join("tidegate.toml").exists());

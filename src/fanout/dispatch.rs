@@ -11,9 +11,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::fanout_dispatch::*;
 use crate::iggy_wire::run::{Limits, SMALL_RECORD};
 use crate::iggy_wire::{Batch, MessageView, Relay, Run, Runs};
 use crate::sabotage::{self, Sabotage};

@@ -14,9 +14,6 @@ use std::time::Duration;
 
 use super::failure::Failure;
 use crate::batch::TopicName;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::fanout_ensure::*;
 use crate::config::{DeliveryPlan, Durability, TopicDefaults};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo, TopicOption};

@@ -13,9 +13,6 @@ use super::rules::lossy_name;
 use super::transform::{TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use super::writer::{PayloadDefect, SourceMessage};
 use crate::batch::TopicName;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::fanout_explain::*;
 use crate::config::{DeliveryPlan, Expectation, PartitionBy, RoutingPlan, Transform};
 
 /// The reason of the verdict for a message that a rule drops.
@@ -40,11 +37,6 @@ pub struct Explanation {
     pub stripped: Vec<String>,
     /// The steps of the decision.
     pub why: Vec<String>,
-}
-
-/// An [`Explanation`], with the fields that cannot be added to that released type.
-pub(crate) struct Explained {
-    pub explanation: Explanation,
     /// The payload after the transforms, if the sample has one.
     pub payload: Option<String>,
     /// The number of the rule that matched. The first entry of `[[routing.rules]]` is number 1.
@@ -69,7 +61,7 @@ impl Explainer<'_> {
         mut self,
         route: &BoundRoute,
         message: M,
-    ) -> Result<Vec<Explained>, M::Error> {
+    ) -> Result<Vec<Explanation>, M::Error> {
         let plan = self.producer.plan.clone();
         let mut buffers = std::mem::take(&mut self.producer.transform_buffers);
         let step =
@@ -100,7 +92,7 @@ impl Explainer<'_> {
         &mut self,
         message: &TransformedMessage<'_, impl SourceMessage>,
         defect: Option<PayloadDefect>,
-    ) -> Explained {
+    ) -> Explanation {
         let Producer { plan, router, destinations, .. } = &mut *self.producer;
         let routing = &plan.routing;
         let mut why = std::mem::take(&mut self.why);
@@ -145,7 +137,7 @@ impl Explainer<'_> {
         );
         stripped.sort_unstable();
         stripped.dedup();
-        let explanation = Explanation {
+        Explanation {
             destination: to,
             partition: id,
             partitions,
@@ -154,8 +146,9 @@ impl Explainer<'_> {
             dead_letter: routing.admission.dead_letter.clone().filter(|_| is_letter),
             stripped: stripped.into_iter().map(|(_, name)| name.to_owned()).collect(),
             why,
-        };
-        Explained { explanation, payload, rule: message.written_rule_index().map(|it| it + 1) }
+            payload,
+            rule: message.written_rule_index().map(|it| it + 1),
+        }
     }
 }
 
@@ -278,13 +271,28 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::config::{CapturePlan, TableName};
-    use crate::fanout::fixture::{plan, routed};
+    use crate::config::{RoutedPlan, Sample, TableName};
+    use crate::fanout::fixture::{ROUTING, source as plan};
+    use crate::ingest::sample;
 
-    fn explained(plan: &Arc<CapturePlan>, table: &str, row: &str, key: &[&str]) -> Explanation {
+    fn routed(lines: &str) -> RoutedPlan {
+        plan(&format!("{ROUTING}{lines}"))
+    }
+
+    fn explain(
+        plan: &RoutedPlan,
+        table: &TableName,
+        row: &str,
+        key: &[String],
+    ) -> Result<Explanation, String> {
+        let table = Some(table.clone());
+        let row = Some(row.to_owned());
+        let sample = Sample { table, row, key: key.to_vec(), ..Sample::default() };
+        Ok(sample::explain(plan, &sample)?.swap_remove(0))
+    }
+
+    fn explained(plan: &RoutedPlan, table: &str, row: &str, key: &[&str]) -> Explanation {
         let key: Vec<String> = key.iter().map(|column| (*column).to_owned()).collect();
         explain(plan, &TableName::parse(table).unwrap(), row, &key).unwrap()
     }
@@ -294,7 +302,7 @@ mod tests {
         (to, explanation.partition, explanation.verdict, explanation.reason.unwrap_or_default())
     }
 
-    fn keyed(encoding: &str) -> Arc<CapturePlan> {
+    fn keyed(encoding: &str) -> RoutedPlan {
         routed(&format!(
             "strip_routing_columns = true\npartition_key_column = \"user\"\n\
              partition_key_encoding = \"{encoding}\"\n[sources.shop.routing.by_table]\n\

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::route::Columns;
-use crate::config::{self, CapturePlan, SecretError, Secrets};
+use crate::config::{self, Config, DeliveryPlan, RoutedPlan, SecretError, Secrets};
+use crate::fanout::destinations::Destinations;
+use crate::fanout::route::{BoundRoute, Routed, Router};
 
 struct NoSecrets;
 
@@ -17,22 +19,26 @@ impl Secrets for NoSecrets {
 }
 
 /// The plan of a capture with these lines in its table and after it.
-pub(super) fn plan(lines: &str) -> Arc<CapturePlan> {
+pub(super) fn source(lines: &str) -> RoutedPlan {
     let text = format!(
         "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
          [sources.shop]\nkind = \"postgres_cdc\"\nto = \"west\"\n\
          connection = \"postgresql://u@db/shop\"\ntables = \"*\"\n{lines}\n"
     );
-    let plan = config::parse(&text, "t.toml", &NoSecrets);
-    plan.unwrap_or_else(|errors| panic!("{errors}")).captures.remove(0)
+    let plan = Config::parse(&text, "t.toml", &NoSecrets);
+    plan.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
 }
 
-/// Columns `topic` and `stream` with defaults, then these lines in `[routing]`.
-pub(super) fn routed(lines: &str) -> Arc<CapturePlan> {
-    plan(&format!(
-        "[sources.shop.routing]\ntopic_column = \"topic\"\nstream_column = \"stream\"\n\
-         default_topic = \"unknown\"\ndefault_stream = \"default\"\n{lines}"
-    ))
+/// Columns `topic` and `stream` with defaults, to which further lines of `[routing]` can be added.
+pub(super) const ROUTING: &str = "[sources.shop.routing]\ntopic_column = \"topic\"\n\
+    stream_column = \"stream\"\ndefault_topic = \"unknown\"\ndefault_stream = \"default\"\n";
+
+pub(super) fn plan(lines: &str) -> Arc<DeliveryPlan> {
+    source(lines).delivery
+}
+
+pub(super) fn routed(lines: &str) -> Arc<DeliveryPlan> {
+    plan(&format!("{ROUTING}{lines}"))
 }
 
 /// A row of text columns.
@@ -47,4 +53,15 @@ impl Columns for Row<'_> {
 /// A row of these texts.
 pub(super) fn row<'a>(texts: &[Option<&'a str>]) -> Row<'a> {
     Row(texts.iter().map(|text| text.map(str::as_bytes)).collect())
+}
+
+/// Routes a row by the routing keys, and counts the outcome.
+pub(super) fn route(
+    router: &mut Router,
+    table: &mut Destinations,
+    bound: &BoundRoute,
+    row: &Row<'_>,
+) -> Routed {
+    let choice = bound.choose_by_keys(row);
+    router.admit(table, bound.intent(choice.as_ref(), None, row))
 }

@@ -30,38 +30,22 @@ const EFFICIENT_RECORD_BYTES: usize = 4 << 10;
 
 /// The messages of one batch for one destination partition, in order.
 #[derive(Debug)]
-pub struct Group {
+pub struct MessageGroup {
     /// The destination's entry in the destination table.
     pub dest: DestId,
     /// The partition that the messages go to.
-    pub target: Target,
+    pub target: GroupTarget,
     /// The messages, or a marker that stands for one message that cannot be sent.
     pub content: Content,
 }
 
 /// Which partition a message group is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum GroupTarget {
     /// All messages go to the partition with this id.
     Partition(u32),
     /// The topic's partition count is not known yet. This is the partition that each message asks
     /// for, which is resolved once the count is known.
-    Later(Vec<PartitionRequest>),
-}
-
-/// The successor of [`Group`], whose target can be a whole topic.
-#[derive(Debug)]
-pub(crate) struct MessageGroup {
-    pub dest: DestId,
-    pub target: GroupTarget,
-    pub content: Content,
-}
-
-/// The successor of [`Target`].
-#[derive(Debug)]
-pub(crate) enum GroupTarget {
-    Partition(u32),
-    /// The partition that each message asks for, until the topic's partition count is known.
     Later(Vec<PartitionRequest>),
     /// Each partition gets a copy of the messages, once the count is known.
     EveryPartition,
@@ -477,7 +461,7 @@ mod tests {
     }
 
     /// Destination, partition or requests, ids.
-    fn shown(groups: Vec<Group>) -> Vec<(DestId, Target, Vec<u128>)> {
+    fn shown(groups: Vec<MessageGroup>) -> Vec<(DestId, GroupTarget, Vec<u128>)> {
         let ids = |content| match content {
             Content::Batch(batch) => batch.messages().map(|message| message.id()).collect(),
             Content::Stone(_) => vec![0],
@@ -493,14 +477,14 @@ mod tests {
         }
         assert_eq!((groups.messages(), groups.is_empty()), (5, false));
         let expected = vec![
-            (A, Target::Partition(0), vec![1, 4]),
-            (B, Target::Partition(0), vec![2, 5]),
-            (A, Target::Partition(1), vec![3]),
+            (A, GroupTarget::Partition(0), vec![1, 4]),
+            (B, GroupTarget::Partition(0), vec![2, 5]),
+            (A, GroupTarget::Partition(1), vec![3]),
         ];
-        assert_eq!(shown(groups.close()), expected);
-        assert!(groups.is_empty() && groups.close().is_empty());
+        assert_eq!(shown(groups.close_batch()), expected);
+        assert!(groups.is_empty() && groups.close_batch().is_empty());
         write(&mut groups, B, P1, 6, b"x");
-        assert_eq!(shown(groups.close()), [(B, Target::Partition(1), vec![6])]);
+        assert_eq!(shown(groups.close_batch()), [(B, GroupTarget::Partition(1), vec![6])]);
     }
 
     #[test]
@@ -515,7 +499,7 @@ mod tests {
         write(&mut groups, A, later(PartitionRequest::Id(4)), 3, b"x");
         let requests =
             vec![PartitionRequest::Balanced, PartitionRequest::Hash(7), PartitionRequest::Id(4)];
-        assert_eq!(shown(groups.close()), [(A, Target::Later(requests), vec![1, 2, 3])]);
+        assert_eq!(shown(groups.close_batch()), [(A, GroupTarget::Later(requests), vec![1, 2, 3])]);
     }
 
     #[test]
@@ -528,10 +512,10 @@ mod tests {
         let hashes =
             |range: std::ops::RangeInclusive<u32>| range.map(PartitionRequest::Hash).collect();
         let expected = [
-            (A, Target::Later(hashes(1..=2)), vec![1, 2]),
-            (A, Target::Later(hashes(3..=3)), vec![3]),
+            (A, GroupTarget::Later(hashes(1..=2)), vec![1, 2]),
+            (A, GroupTarget::Later(hashes(3..=3)), vec![3]),
         ];
-        assert_eq!(shown(groups.close()), expected);
+        assert_eq!(shown(groups.close_batch()), expected);
     }
 
     #[test]
@@ -542,8 +526,8 @@ mod tests {
         assert_eq!(added, Err(LeftOut::TooLarge(256 + 48 + 300)));
         groups.stone(A, P0, Reason::TooLarge);
         write(&mut groups, A, P0, 3, b"x");
-        let expected = [1, 0, 3].map(|id| (A, Target::Partition(0), vec![id]));
-        assert_eq!(shown(groups.close()), expected, "the blocker keeps its place");
+        let expected = [1, 0, 3].map(|id| (A, GroupTarget::Partition(0), vec![id]));
+        assert_eq!(shown(groups.close_batch()), expected, "the blocker keeps its place");
     }
 
     #[test]
@@ -559,7 +543,8 @@ mod tests {
             groups.split(A);
             groups.split(B);
             write(&mut groups, A, P0, 4, b"x");
-            let ids: Vec<u128> = shown(groups.close()).into_iter().flat_map(|g| g.2).collect();
+            let ids: Vec<u128> =
+                shown(groups.close_batch()).into_iter().flat_map(|g| g.2).collect();
             assert_eq!(ids, [1, 2, 0, 3, 4], "{ordered}");
         }
     }
@@ -572,8 +557,9 @@ mod tests {
         groups.split(A);
         groups.split(A);
         write(&mut groups, B, P0, 3, b"x");
-        let expected = [(A, Target::Partition(0), vec![1]), (B, Target::Partition(0), vec![2, 3])];
-        assert_eq!(shown(groups.close()), expected);
+        let expected =
+            [(A, GroupTarget::Partition(0), vec![1]), (B, GroupTarget::Partition(0), vec![2, 3])];
+        assert_eq!(shown(groups.close_batch()), expected);
         assert!(groups.is_empty());
     }
 
@@ -587,7 +573,7 @@ mod tests {
             groups.add(label, 1 << 20, copy_of(b"", b"")).unwrap();
         }
         let ids: Vec<Vec<u128>> =
-            shown(groups.close()).into_iter().map(|(_, _, ids)| ids).collect();
+            shown(groups.close_batch()).into_iter().map(|(_, _, ids)| ids).collect();
         assert_eq!(ids, [vec![1, 2], vec![3], vec![4]]);
     }
 
@@ -598,7 +584,7 @@ mod tests {
             write(&mut groups, dest, P0, id, b"x");
         }
         let ids: Vec<Vec<u128>> =
-            shown(groups.close()).into_iter().map(|(_, _, ids)| ids).collect();
+            shown(groups.close_batch()).into_iter().map(|(_, _, ids)| ids).collect();
         assert_eq!(ids, [vec![1, 2], vec![3], vec![4]]);
     }
 
@@ -611,7 +597,7 @@ mod tests {
         for _ in 0..3 {
             write(&mut groups, A, P0, 1, b"small");
             assert_eq!(groups.room(), 1 << 20, "the spare buffer is in use");
-            let mut closed = groups.close();
+            let mut closed = groups.close_batch();
             let Content::Batch(batch) = closed.remove(0).content else { panic!("messages") };
             assert!(batch.capacity() < 400, "{}", batch.capacity());
         }
@@ -621,7 +607,7 @@ mod tests {
     fn a_record_begins_with_the_room_that_the_last_one_needed() {
         let mut groups = Groups::new(1 << 20, false);
         write(&mut groups, A, P0, 1, &[0; 700_000]);
-        drop(groups.close());
+        drop(groups.close_batch());
         write(&mut groups, A, P0, 2, b"x");
         assert!((700_000..900_000).contains(&groups.room()), "{}", groups.room());
         // The records of many partitions together preallocate at most two batches.
@@ -640,7 +626,7 @@ mod tests {
         assert_eq!(groups.room(), (900 + 700 + 6) << 10, "2 MiB at most");
         write(&mut groups, A, P0, 1, &[0; 5_000]);
         write(&mut groups, B, P0, 1, &[0; 580 << 10]);
-        drop(groups.close());
+        drop(groups.close_batch());
         groups.recycle(Vec::with_capacity(6 << 10));
         groups.recycle(Vec::with_capacity(600 << 10));
         let before = groups.room();
@@ -676,7 +662,7 @@ mod tests {
         assert!(!groups.is_full());
         write(&mut groups, B, P0, 2, &[0; 400]);
         assert!(groups.is_full() && groups.bytes() >= 1_000);
-        groups.close();
+        groups.close_batch();
         assert!(!groups.is_full());
     }
 }

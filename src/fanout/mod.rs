@@ -40,7 +40,3 @@ pub(crate) mod verdict;
 pub(crate) mod writer;
 
 pub use failure::Failure;
-
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::fanout::*;

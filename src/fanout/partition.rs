@@ -16,9 +16,6 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash32;
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 
 /// A partition id that no topic has. Messages that are queued for it are never sent.

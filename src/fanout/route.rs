@@ -143,7 +143,7 @@ pub struct Router {
 impl Router {
     /// Creates a router. The destinations that the plan names get their entries first, so that
     /// destinations from rows cannot use up `max_destinations` before them.
-    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>, destinations: &mut Destinations) -> Router {
+    pub(crate) fn new(plan: Arc<DeliveryPlan>, destinations: &mut Destinations) -> Router {
         for name in plan.literals() {
             let dest = destinations.admit(&name.stream, &name.topic);
             if let Some(dest) = dest.filter(|_| plan.routing.default.as_ref() == Some(&name)) {

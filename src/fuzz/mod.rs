@@ -1,5 +1,4 @@
-//! The fuzz targets for parsers that are private to this crate. Both the unit tests and the fuzzing
-//! programs in `.fuzz/` run them.
+//! The fuzz targets. Both the unit tests and the fuzzing programs in `.fuzz/` run them.
 //!
 //! A target panics if an input violates a property that the parser must have. Otherwise it returns
 //! whether the parser accepted the input. If a target needs the private items of a module, that
@@ -8,6 +7,12 @@
 mod gateway;
 mod old_server;
 pub(crate) mod payloads;
+/// The targets whose seeds are recordings in `tests/golden`.
+#[path = "../../tests/fuzz/targets/mod.rs"]
+pub(crate) mod recorded;
+#[cfg(test)]
+#[path = "../../tests/fuzz/mod.rs"]
+mod recorded_tests;
 mod rules;
 mod sources;
 mod stored;
@@ -18,10 +23,10 @@ mod tests;
 use crate::config::{Config, RoutedPlan, SystemSecrets};
 
 /// The name, the function, and inputs that it accepts.
-pub type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
+type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
 
-/// The first targets. The length is part of this released type, so `targets` adds the others.
-pub const TARGETS: [Target; 9] = [
+/// The targets that generate their own seeds.
+const TARGETS: [Target; 12] = [
     ("plugin_replies", sources::plugin, sources::plugin_seeds),
     ("poller_replies", sources::poller, sources::poller_seeds),
     ("etcd_records", stored::etcd, stored::etcd_seeds),
@@ -31,26 +36,22 @@ pub const TARGETS: [Target; 9] = [
     ("webhooks", payloads::webhook, payloads::webhook_seeds),
     ("gateway_blocks", gateway::blocks, gateway::blocks_seeds),
     ("gateway_handshake", gateway::handshake, gateway::handshake_seeds),
+    ("routing_rules", rules::rule, rules::rule_seeds),
+    ("table_templates", templates::destination, templates::destination_seeds),
+    ("iggy_0_8_replies", old_server::replies, old_server::replies_seeds),
 ];
-
-/// Every target.
-fn targets() -> impl Iterator<Item = Target> {
-    let others: [Target; 3] = [
-        ("routing_rules", rules::rule, rules::rule_seeds),
-        ("table_templates", templates::destination, templates::destination_seeds),
-        ("iggy_0_8_replies", old_server::replies, old_server::replies_seeds),
-    ];
-    TARGETS.into_iter().chain(others)
-}
 
 /// Gives `data` to the target with this name.
 pub fn run(name: &str, data: &[u8]) {
+    if let Some((_, check)) = recorded::TARGETS.iter().find(|it| it.0 == name) {
+        return check(data);
+    }
     let (_, check, _) = target(name);
     check(data);
 }
 
 fn target(name: &str) -> Target {
-    targets().find(|it| it.0 == name).expect("the name of a target")
+    TARGETS.into_iter().find(|it| it.0 == name).expect("the name of a target")
 }
 
 /// The first routed source of a configuration.

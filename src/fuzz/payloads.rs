@@ -26,7 +26,7 @@ fn transforming(line: &str) -> BoundRoute {
 }
 
 fn bind(plan: RoutedPlan) -> BoundRoute {
-    Producer::with_plan(plan.delivery).bind("", "", &[]).expect("a route")
+    Producer::new(plan.delivery).bind("", "", &[]).expect("a route")
 }
 
 /// A payload that claims to be a form.

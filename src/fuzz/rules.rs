@@ -33,8 +33,8 @@ pub(super) fn rule(data: &[u8]) -> bool {
     }
     let sample = Sample { payload: Some(payload.to_owned()), ..Sample::default() };
     let explained = explain(source, &sample).expect("any payload is a sample").remove(0);
-    if explained.explanation.verdict == "send" {
-        let to = explained.explanation.destination.expect("a destination");
+    if explained.verdict == "send" {
+        let to = explained.destination.expect("a destination");
         assert!(rule.destination.as_ref().is_some_and(|template| template.can_name(&to)), "{to}");
     }
     true

@@ -76,10 +76,10 @@ fn record(data: &[u8]) -> bool {
     let (version, parts) = postcard::from_bytes::<Parts>(data).unwrap_or_default();
     let parts = parts.map(|part| resealed(&part?));
     let image = format::with_padding(parts[1].as_deref().unwrap_or_default());
-    let unit = match format::decode_up_to_version(format::LATEST_VERSION, &image, "") {
-        Ok(file) => match file.state.feeds.first() {
-            Some(entry) => of_entry(&file.state.source, entry),
-            None => Unit::of_source(&file.state.source),
+    let unit = match format::decode(&image, "") {
+        Ok(file) => match file.feeds.first() {
+            Some(entry) => of_entry(&file.source, entry),
+            None => Unit::of_source(&file.source),
         },
         Err(_) => Unit::of_source(&"orders".into()),
     };
@@ -111,9 +111,8 @@ pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
     seeds.push(include_bytes!("../../tests/golden/state/v1.report").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.record").to_vec());
     let golden = include_bytes!("../../tests/golden/state/v7.state");
-    let mut file =
-        format::decode_up_to_version(format::LATEST_VERSION, golden, "").expect("a state file");
-    file.state.feeds.clear();
+    let mut file = format::decode(golden, "").expect("a state file");
+    file.feeds.clear();
     seeds.push(Record { file: Some(file), ..Record::default() }.encode().to_vec());
     seeds
 }

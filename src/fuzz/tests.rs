@@ -2,16 +2,12 @@
 //! and on mutations of those.
 #![allow(clippy::disallowed_methods, reason = "the runner has files and a clock")]
 
-#[path = "../../tests/library/fuzz/mutate.rs"]
-mod mutate;
-#[path = "../../tests/library/fuzz/runner.rs"]
-mod runner;
-
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{run, target, targets};
+use super::recorded_tests::runner;
+use super::{TARGETS, run, target};
 
 fn fuzz(name: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -21,7 +17,7 @@ fn fuzz(name: &str) {
     for (nth, seed) in seeds.iter().enumerate() {
         assert!(check(seed), "{name} refuses seed {nth}");
     }
-    let crashes = fs::read_dir(root.join("tests/library/fuzz/crashes").join(name));
+    let crashes = fs::read_dir(root.join("tests/fuzz/crashes").join(name));
     for entry in crashes.into_iter().flatten().flatten() {
         seeds.push(fs::read(entry.path()).expect("a file"));
     }
@@ -32,7 +28,7 @@ fn fuzz(name: &str) {
 #[test]
 #[ignore = "writes .fuzz/corpus"]
 fn recordings_are_written_out() {
-    for (name, _, seeds) in targets() {
+    for (name, _, seeds) in TARGETS {
         runner::write_corpus(name, &seeds());
     }
 }

@@ -151,7 +151,7 @@ pub(crate) enum Call {
 
 /// The answer to a [`Call`] that the server accepted.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub enum Answer {
     Plain(Reply),
     Done,
     Groups(Vec<GroupInfo>),

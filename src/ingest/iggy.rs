@@ -31,9 +31,6 @@ use super::history::{end_of_log_read, fingerprint};
 use super::poll_timer::PollTimer;
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, Run, Verify};
 use crate::sabotage::{self, Sabotage, UnitSabotage};
@@ -72,8 +69,6 @@ pub struct Reader {
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
-    /// Whether the caller can send a poll that starts at a time instead of an offset.
-    pub(crate) can_poll_by_time: bool,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
@@ -123,7 +118,6 @@ impl Reader {
             other_message: None,
             awaits_initial_offset: false,
             anchor: Anchor::default(),
-            can_poll_by_time: false,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
             tie_in_flight: Tie::Later,
@@ -705,10 +699,7 @@ impl Reader {
 
     /// How the next poll is tied to the last message read.
     pub(crate) fn next_tie(&self) -> Tie {
-        let time_polls = match self.can_poll_by_time {
-            true => self.timer.time_polls(self.pending_hints.is_some()),
-            false => TimePolls::Never,
-        };
+        let time_polls = self.timer.time_polls(self.pending_hints.is_some());
         self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, time_polls))
     }
 
@@ -884,7 +875,6 @@ mod tests {
     /// A reader that has read the last two of a log's ten large messages.
     fn caught_up_reader() -> Reader {
         let mut reader = Reader::new(Verify::Full);
-        reader.can_poll_by_time = true;
         reader.seek(8, None);
         let poll = PollRequest { from: PollFrom::Offset(8), count: 16, reserve: RESERVE_LEAST };
         reader.poll_sent_at(Millis(0), poll);
@@ -960,7 +950,6 @@ mod tests {
     fn busy_reader(end: u64, round_trip: Option<Duration>) -> Reader {
         let mut reader = Reader::new(Verify::FramingOnly);
         reader.seek(end - 3, None);
-        reader.can_poll_by_time = true;
         reader.set_long_round_trip(round_trip);
         let from = PollFrom::Offset(end - 3);
         reader.poll_sent_at(Millis(0), PollRequest { from, count: 8, reserve: RESERVE_LEAST });
@@ -1005,7 +994,6 @@ mod tests {
     #[test]
     fn a_young_backlog_of_large_single_messages_is_proven_by_time() {
         let mut reader = Reader::new(Verify::Full);
-        reader.can_poll_by_time = true;
         for offset in 0..4 {
             assert_eq!(poll(&mut reader, offset * 2_000), (PollFrom::Offset(offset), offset > 0));
             let single = backlog_reply(offset..offset + 1, offset * 60_000, &[b'a'; 1000]);

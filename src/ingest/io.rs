@@ -7,7 +7,7 @@ use super::pg_io::{PgCommand, PgConnId, PgEvent};
 use super::postgres::row::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
-use crate::config::PostgresLogin;
+use crate::config::PostgresPlan;
 use crate::fanout::writer::BatchWriter;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;
@@ -52,8 +52,6 @@ pub(crate) enum Action {
     CompareNodes(Arc<str>),
     /// The node that is read lacks the first messages of this partition. Another one may have them.
     CompareStarts { cluster: Arc<str>, topic: crate::batch::TopicName, partition: u32 },
-    /// Dial Postgres and log in, answered by [`SourceEvent::Pg`].
-    PgConnect { conn: PgConnId, login: Arc<PostgresLogin>, replication: bool },
     /// Work on a Postgres connection, answered by [`SourceEvent::Pg`].
     Pg(PgConnId, PgCommand),
     /// Work on a spill file, answered by [`SourceEvent::Spilled`].

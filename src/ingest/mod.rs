@@ -36,9 +36,6 @@ use self::postgres_cdc::setup::RowMoves;
 use self::postgres_cdc::source::PostgresCdc;
 use self::source::CheckpointError;
 use crate::batch::FeedId;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::ingest::*;
 use crate::config::{RoutedPlan, SourcePlan};
 use crate::statefile::routed::{Checkpoint, SLOT_KIND};
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::io::{Action, SourceCtx};
 use super::pg_io::{PgCommand, PgConnId};
 use super::source::{Input, MAX_INPUT, Oversized};
-use crate::config::PostgresLogin;
+use crate::config::PostgresPlan;
 use crate::pg_wire::startup::ServerInfo;
 use crate::time::Millis;
 
@@ -87,10 +87,11 @@ impl<P: PartialEq> Session<P> {
     }
 
     /// Connects if the session is down.
-    pub fn dial(&mut self, cx: &mut SourceCtx<'_>, login: &Arc<PostgresLogin>, replication: bool) {
+    pub fn dial(&mut self, cx: &mut SourceCtx<'_>, login: &Arc<PostgresPlan>, replication: bool) {
         if matches!(self.state, State::Down) {
             self.state = State::Dialling;
-            cx.request(Action::PgConnect { conn: self.conn, login: login.clone(), replication });
+            let command = PgCommand::Connect { plan: login.clone(), replication };
+            cx.request(Action::Pg(self.conn, command));
         }
     }
 

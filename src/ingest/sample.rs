@@ -21,7 +21,7 @@ use crate::config::{
     DeliveryPlan, Dialect, EnvelopePlan, MqttFilter, PayloadFormat, RoutedPlan, RowFormat, Sample,
     SourcePlan, TableName, TableSelection,
 };
-use crate::fanout::explain::{Explained, Explainer};
+use crate::fanout::explain::{Explainer, Explanation};
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Columns;
 use crate::fanout::transform::json_field_text;
@@ -36,14 +36,14 @@ const IDENTITY: (u128, u64) = (1, 0);
 const TRANSACTION: TxHead = TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us: 0 };
 
 /// Explains a sample of any routed source, or each element of its split. The list is never empty.
-pub(crate) fn explain(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {
+pub(crate) fn explain(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explanation>, String> {
     match source.rows().filter(|_| sample.row.is_some() && sample.table.is_some()) {
         Some(rows) => explain_row(&source.delivery, &rows, sample),
         None => Ok(explain_payload(source, sample)),
     }
 }
 
-fn explain_payload(source: &RoutedPlan, sample: &Sample) -> Vec<Explained> {
+fn explain_payload(source: &RoutedPlan, sample: &Sample) -> Vec<Explanation> {
     let plan = &source.delivery;
     let mut headers = encoded_headers(sample);
     let from = sample.from.as_deref();
@@ -85,7 +85,7 @@ fn explain_payload(source: &RoutedPlan, sample: &Sample) -> Vec<Explained> {
             None => "a real message has a key, which stands for its file",
         });
     }
-    let mut producer = Producer::with_plan(plan.clone());
+    let mut producer = Producer::new(plan.clone());
     let mut batch = BatchWriter::new(&mut producer, usize::MAX, false);
     let route = match (own_destination, &sample.table) {
         (Some(to), _) => batch.bind_to_named_destination(to, None),
@@ -106,7 +106,7 @@ pub(crate) fn explain_row(
     plan: &Arc<DeliveryPlan>,
     format: &RowFormat<'_>,
     sample: &Sample,
-) -> Result<Vec<Explained>, String> {
+) -> Result<Vec<Explanation>, String> {
     let table = sample.table.as_ref().ok_or("the sample has no table")?;
     let mut why = Vec::new();
     let is_captured = format.tables.includes(&table.schema, &table.name);
@@ -114,7 +114,7 @@ pub(crate) fn explain_row(
         why.push(format!("{table} is not in tables: its changes are not captured at all"));
     }
     let columns = sent_columns(plan, table, sample, &mut why)?;
-    let mut relations = Relations::of(TableSelection::all(), format.snake_case_columns);
+    let mut relations = Relations::new(TableSelection::all(), format.snake_case_columns);
     let drafts = columns.iter().map(|it| ColumnDraft {
         name: &it.name,
         type_oid: it.type_oid,
@@ -145,7 +145,7 @@ pub(crate) fn explain_row(
     };
     let labels = HeaderAndIdColumns::new(&plan.columns, relation);
     let message_of = |row| SampleRow::new(plan, format, sample, (row, operation), &labels);
-    let mut producer = Producer::with_plan(plan.clone());
+    let mut producer = Producer::new(plan.clone());
     let mut batch = BatchWriter::new(&mut producer, usize::MAX, false);
     let names = Vec::from_iter(columns.iter().map(|it| (it.name.as_str(), it.is_key)));
     let route = batch.bind_table_route(&table.schema, &table.name, &names);

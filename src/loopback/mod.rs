@@ -64,6 +64,3 @@ pub use self::server::{Server, ServerOptions};
 pub use self::v0_8::OldBehaviour;
 pub use self::v0_10::Behaviour;
 pub use self::version::ServerVersion;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::loopback::*;

@@ -339,14 +339,14 @@ fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
         Ok(explained) => explained,
         Err(error) => return Some(error),
     };
-    let mut explanations = messages.iter().map(|it| &it.explanation);
+    let mut explanations = messages.iter();
     let differs = explanations.find_map(|it| Some((it.differs(&test.expect)?, it)));
     let (difference, explanation) = differs.or_else(|| {
         let payloads: Vec<&str> = messages.iter().filter_map(|it| it.payload.as_deref()).collect();
         let payload = (!payloads.is_empty()).then(|| payloads.join("\n"));
         let expected = test.expect_payload.as_ref().filter(|it| Some(*it) != payload.as_ref())?;
         let seen = payload.as_deref().unwrap_or("none");
-        Some((format!("payload {seen}, expected {expected}"), &messages[0].explanation))
+        Some((format!("payload {seen}, expected {expected}"), &messages[0]))
     })?;
     Some(format!("{difference}; {}", explanation.why.join("; ")))
 }
@@ -355,7 +355,7 @@ fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
 /// directory, and therefore the addresses.
 fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
     let mut findings = Vec::from_iter(admin_exposure(config));
-    findings.extend(config.admin_tls.as_ref().and_then(|files| unusable(files, "admin")));
+    findings.extend(config.admin_tls().and_then(|files| unusable(files, "admin")));
     for sources in by_address(config) {
         let key = &sources[0].key;
         let listener = &sources[0].listener;
@@ -384,7 +384,7 @@ fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
 
 /// Off loopback, the admin interface has a token or a key.
 fn admin_exposure(config: &Config) -> Option<Finding> {
-    if config.admin_tls.is_some() {
+    if config.admin_tls().is_some() {
         return None;
     }
     let listen = &config.admin.as_ref().filter(|it| !it.listen.is_local())?.listen;

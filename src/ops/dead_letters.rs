@@ -202,7 +202,7 @@ impl DeadLetterTopic {
         let topic =
             self.is_named.then(|| format!(" --topic {}", shell_word(&self.topic.to_string())));
         let arguments = format!("<source>{}{flags}", topic.unwrap_or_default());
-        self.advisor.fill(&template.replace("<source>", &arguments), &AdviceNames::of(&self.source))
+        self.advisor.fill(template.replace("<source>", &arguments), &AdviceNames::of(&self.source))
     }
 
     /// A further line for the result, if retention has removed letters that were not settled.

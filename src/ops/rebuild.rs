@@ -44,7 +44,7 @@ use crate::shard::driver::clock::wall;
 use crate::shard::pipeline::gap_reporter::loss_of_last_gap;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};
-use crate::statefile::{FeedState, LastMessage, SourceState, StateFiles};
+use crate::statefile::{FeedState, LastMessage, StateFile, StateFiles};
 
 /// Which positions to rebuild. The fields are the flags of `tidegate state rebuild`.
 pub(crate) struct RebuildRequest {
@@ -137,7 +137,7 @@ pub(crate) struct PlannedRebuild {
     files: StateFiles,
     pub outcomes: Vec<RebuildOutcome>,
     /// The files to write.
-    states: Vec<SourceState>,
+    states: Vec<StateFile>,
     /// New entries that belong to no outcome.
     added: Vec<FeedState>,
 }
@@ -304,7 +304,7 @@ impl PlannedRebuild {
                     control::remember(dir, plan, files, &source.key)?;
                 }
                 let names = states.iter().map(|state| file_name(&state.source, state.shard));
-                (names.collect(), write_files(dir, files, &self.broken(), states)?)
+                (names.collect(), write_files(dir, &self.broken(), states)?)
             }
             StateStore::Etcd(source) => {
                 if is_reversed {
@@ -398,20 +398,20 @@ fn rewrite(
     entries: Vec<FeedState>,
     home: impl Fn(&FeedState) -> u16,
     now: u64,
-) -> Vec<SourceState> {
+) -> Vec<StateFile> {
     let readable = || files.iter().filter_map(|file| file.state.as_ref().ok());
     let generation = 1 + readable().map(|state| state.generation).max().unwrap_or(0);
     let is_same = |a: &FeedState, b: &FeedState| {
         (&a.upstream, &a.downstream, a.partition) == (&b.upstream, &b.downstream, b.partition)
     };
-    let mut states: Vec<SourceState> = Vec::new();
+    let mut states: Vec<StateFile> = Vec::new();
     for entry in entries {
         let old = saved.iter().find(|old| is_same(old, &entry));
-        let holds = |state: &&SourceState| old.is_some_and(|old| state.feeds.contains(old));
+        let holds = |state: &&StateFile| old.is_some_and(|old| state.feeds.contains(old));
         let shard = readable().find(holds).map_or_else(|| home(&entry), |state| state.shard);
         let index = states.iter().position(|state| state.shard == shard).unwrap_or_else(|| {
             let known = readable().find(|state| state.shard == shard).cloned();
-            let empty = || SourceState::empty(SourceKey::clone(source), shard, generation, now);
+            let empty = || StateFile::empty(SourceKey::clone(source), shard, generation, now);
             states.push(known.unwrap_or_else(empty));
             states.len() - 1
         });
@@ -467,15 +467,14 @@ fn conclude(
 /// Returns the old and the new name of each unreadable file.
 fn write_files(
     dir: &Path,
-    files: &StateFiles,
     broken: &[FoundFile],
-    states: &[SourceState],
+    states: &[StateFile],
 ) -> Result<SetAside, CommandError> {
     let aside = set_aside(broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         CommandError::Other(Exit::State, message)
     })?;
-    forget::write(dir, files, states).map_err(|message| {
+    forget::write(dir, states).map_err(|message| {
         let moved: String =
             aside.iter().map(|(from, to)| format!("; {from} is now {to}")).collect();
         CommandError::Other(Exit::State, format!("{message}{moved}"))

@@ -13,9 +13,6 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::cli_statedir::*;
 pub use crate::shard::driver::files::holder;
 use crate::shard::driver::files::{self, DirLock, LockError};
 use crate::statefile::StateFiles;
@@ -186,7 +183,7 @@ mod tests {
         }
         std::fs::create_dir(dir.path().join("orders.1.state")).unwrap();
         std::fs::write(dir.path().join("audit.0.state"), "").unwrap();
-        let files = read_files(dir.path()).unwrap();
+        let files = read(dir.path()).unwrap();
         let names: Vec<_> = files.iter().map(|file| (&*file.source, file.shard)).collect();
         assert_eq!(names, [("audit", 0), ("orders", 1)]);
         assert!(matches!(files[0].state, Err(StateError::Format(_))));

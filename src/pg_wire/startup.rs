@@ -22,9 +22,6 @@ use super::frame::Frame;
 use super::query::MOST_NOTICES;
 use super::reader::Reader;
 pub use super::startup_error::StartupError;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::pg_wire_startup::*;
 use crate::secret::Secret;
 
 /// Session settings that override the defaults of the role and the database.

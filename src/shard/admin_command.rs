@@ -1,20 +1,29 @@
 //! Commands of an operator to a running source, and their answers.
 //!
 //! ```text
-//! admin thread ── AdminRequest ──▶ control thread ── ShardCommand ──▶ shards
+//! admin thread ── AdminCommand ──▶ control thread ── ShardCommand ──▶ shards
 //!              ◀───── reply ──────┘
 //! ```
 //!
 //! A refused command has changed nothing.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
 use crate::status::snapshots::SnapshotRequest;
 
-/// An admin command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What the admin interface asks of the control thread.
+#[derive(Debug)]
+pub(crate) enum AdminCommand {
+    Source(SourceCommand),
+    /// Every mirror asks upstream again for what it last saw longer ago than this.
+    RenewLags(Duration),
+}
+
+/// What an operator can do to one source.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Stop reading and sending once the outstanding requests have ended. A pause survives
     /// restarts.
@@ -25,6 +34,12 @@ pub enum Action {
     Restart,
     /// Abandon what a capture cannot deliver.
     Abandon(Abandon),
+    /// Start or cancel the copy of a table.
+    Snapshot(SnapshotRequest),
+    /// Stop the source, and start it from its saved state unless a command has locked that.
+    Reopen(Reopen),
+    /// End the report of the losses up to the one with this number, or of all with `None`.
+    Acknowledge { through: Option<u64> },
 }
 
 impl fmt::Display for Action {
@@ -39,6 +54,9 @@ impl fmt::Display for Action {
             Action::Abandon(Abandon { oldest, through: Some(through) }) => {
                 write!(f, "abandon-batch from {} through {}", Lsn(*oldest), Lsn(*through))
             }
+            Action::Snapshot(_) => f.write_str("snapshot"),
+            Action::Reopen(purpose) => f.write_str(purpose.as_str()),
+            Action::Acknowledge { .. } => f.write_str("acknowledge"),
         }
     }
 }
@@ -74,44 +92,22 @@ pub enum Refused {
 /// A description of what was done, or the refusal.
 pub type Answer = Result<String, Refused>;
 
-/// One command, with the callback for its answer.
-pub struct AdminRequest {
+pub(crate) type AnswerCallback = Box<dyn FnOnce(Answer) + Send>;
+
+/// A command for one source, with the callback for its answer.
+pub struct SourceCommand {
     /// Which source.
     pub source: SourceKey,
     /// The command.
     pub action: Action,
     /// Called once with the answer, even if the caller has disconnected.
-    pub reply: Box<dyn FnOnce(Answer) + Send>,
+    pub reply: AnswerCallback,
 }
 
-impl fmt::Debug for AdminRequest {
+impl fmt::Debug for SourceCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {}", self.action, self.source)
     }
-}
-
-/// The commands that the released [`Action`] cannot carry.
-pub(crate) enum SourceCommand {
-    Snapshot(SnapshotCommand),
-    Reopen(ReopenCommand),
-    Acknowledge(AcknowledgeCommand),
-    /// Every mirror asks upstream again for what it last saw longer ago than this.
-    RenewLags(std::time::Duration),
-}
-
-/// Ends the report of a source's losses.
-pub(crate) struct AcknowledgeCommand {
-    pub source: SourceKey,
-    /// The number of the last loss to acknowledge, or `None` for all.
-    pub through: Option<u64>,
-    pub reply: Box<dyn FnOnce(Answer) + Send>,
-}
-
-/// Stops a source, and starts it from its saved state unless a command has locked that.
-pub(crate) struct ReopenCommand {
-    pub source: SourceKey,
-    pub purpose: Reopen,
-    pub reply: Box<dyn FnOnce(Answer) + Send>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,13 +132,6 @@ impl Reopen {
             Reopen::Reverse => "reverse",
         }
     }
-}
-
-/// A request for a table's snapshot.
-pub(crate) struct SnapshotCommand {
-    pub source: SourceKey,
-    pub request: SnapshotRequest,
-    pub reply: Box<dyn FnOnce(Answer) + Send>,
 }
 
 /// A request for a table's snapshot on its way to the shard, which answers it under `number`.

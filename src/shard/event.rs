@@ -3,19 +3,13 @@
 //! The pipeline makes decisions and does no I/O. It emits an `Output` for each thing that it wants
 //! done, the driver does it, and the result returns as an `Input`. Commands of the control thread
 //! arrive as inputs too.
-//!
-//! [`Event`] and [`Command`] are the forms of these two that other programs use. The daemon never
-//! builds them, so a new variant goes into `Input` or `Output` only.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_event::*;
-use crate::config::{CapturePlan, MirrorPlan, PostgresLogin, TopicPlan};
+use crate::config::{MirrorPlan, PostgresPlan, TopicPlan};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::management::{Answer, Call};
@@ -32,14 +26,15 @@ use crate::shard::mirror::idling::watch::IdleEvent;
 use crate::shard::pipeline::leaving::RemovedSource;
 use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::wait::{ConnEvent, WaitCommand};
+use crate::statefile::FeedState;
 pub use crate::statefile::store::SaveError;
-use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
 /// Something that the pipeline has to react to. Inputs are handled in the order of their arrival.
 #[derive(Debug)]
-pub(crate) enum Input {
+#[allow(private_interfaces, reason = "the benchmarks use only the variants of a connection")]
+pub enum Input {
     /// A connection to Iggy has been dialled and has logged in.
     ConnUp { conn: ConnId, server_version: String, place: Place },
     /// The dial or the login failed, or the connection ended. Every request that was outstanding
@@ -75,8 +70,6 @@ pub(crate) enum Input {
     AddFeed(Box<FeedSpec>),
     /// Start this routed source. After a removal, the spec must come from the latest state file.
     AddRouted(Box<RoutedFeedSpec>),
-    /// Start this Postgres capture. Only other programs send this; the daemon uses `AddRouted`.
-    AddCapture(Box<CaptureSpec>),
     /// Give up the batches that a Postgres capture cannot deliver, as an operator has asked.
     /// [`ShardMessage::CommandAnswered`] reports the result with the same `order`.
     Abandon { feed: FeedId, order: u64, range: Abandon },
@@ -126,7 +119,8 @@ pub(crate) enum Input {
 
 /// Something that the pipeline wants done. The driver performs outputs in order.
 #[derive(Debug)]
-pub(crate) enum Output {
+#[allow(private_interfaces, reason = "the benchmarks use only the variants of a connection")]
+pub enum Output {
     /// Dial the cluster and log in, which ends in [`Input::ConnUp`] or [`Input::ConnDown`].
     /// Without a `node` (`host:port`), the configured addresses are tried in order.
     Connect { conn: ConnId, cluster: Arc<str>, node: Option<Arc<str>> },
@@ -159,9 +153,7 @@ pub(crate) enum Output {
     /// Write `image` as the source's state file on this shard, which ends in [`Input::Persisted`].
     /// A source has at most one save outstanding, and its generations only grow (I4).
     Persist { source: SourceKey, generation: u64, image: Vec<u8> },
-    /// Dial Postgres and log in, which ends in [`PgEvent::Up`] or [`PgEvent::Down`].
-    PgConnect { conn: PgConnId, login: Arc<PostgresLogin>, replication: bool },
-    /// Perform any other operation on a connection to Postgres.
+    /// Perform an operation on a connection to Postgres.
     Pg { conn: PgConnId, command: PgCommand },
     /// Write, read or delete the file that holds a large transaction until its commit. Each
     /// operation ends in one [`Input::Spilled`], in order.
@@ -226,7 +218,7 @@ pub enum Failure {
 
 /// Why a request that dials its own connection has no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CallError {
+pub enum CallError {
     /// No connection could be made, so the request was not sent.
     Unreachable(ConnFailure),
     /// The request was sent and failed.
@@ -235,7 +227,7 @@ pub(crate) enum CallError {
 
 /// Why a connection to Iggy could not be made, or has ended. `address` is the node's `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ConnFailure {
+pub enum ConnFailure {
     #[error("{address} does not resolve: {why}")]
     Resolve { address: String, why: String },
     /// Nothing accepted the connection in time.
@@ -351,23 +343,6 @@ pub struct FeedSpec {
     pub upstream_created_at: u64,
     /// Creation time of the destination topic that the control thread found or created.
     pub downstream_created_at: u64,
-}
-
-/// A capture as the control thread hands it to its shard.
-#[derive(Clone, Debug)]
-pub struct CaptureSpec {
-    /// The id of the capture's feed, which no other feed of this process has.
-    pub id: FeedId,
-    /// The capture's source.
-    pub plan: Arc<CapturePlan>,
-    /// The newest entry of its replication slot in the state files, or `None` at its first start.
-    pub saved: Option<CaptureState>,
-    /// The entries of replication slots that the source used before. Every save includes them.
-    pub carried: Vec<CaptureState>,
-    /// The highest generation in the source's files. Saves continue above it (I4).
-    pub generation: u64,
-    /// Resume after changes that the server no longer has, and record the gap.
-    pub accept_gap: bool,
 }
 
 /// When the pipeline wants to run again if no event comes first.

@@ -21,11 +21,8 @@ use super::event::Input;
 use super::mirror::idling::topic_proof::TopicProof;
 use super::pipeline::leaving::RemovedSource;
 use super::routed::RoutedFeedSpec;
-use super::snapshot::ShardStatus;
+use super::snapshot::ShardReport;
 use crate::batch::{FeedId, SourceKey, TopicName};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_mailbox::*;
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerRequest;
 use crate::pacing::{PathKey, TransferReport};
@@ -92,7 +89,7 @@ pub(crate) enum ShardMessage {
     Drained,
     /// The shard's status report. It is dropped if the mailbox is full, because the next one
     /// replaces it.
-    Status(Box<ShardStatus>),
+    Status(Box<ShardReport>),
     /// Measurements of recent transfers to or from one cluster. The control thread may reply with
     /// [`Input::Grant`].
     Transfers(Box<(PathKey, TransferReport)>),

@@ -21,7 +21,3 @@ pub mod pipeline;
 pub(crate) mod routed;
 pub mod snapshot;
 pub(crate) mod wait;
-
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard::*;

@@ -1,20 +1,14 @@
 //! The status report of a shard: the values that status and metrics show. The shard copies them
 //! twice a second and sends the copy to the control thread, so that no memory is shared.
-//!
-//! The released types call such a report a snapshot. It has nothing to do with the snapshot of a
-//! Postgres table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, Gap, OffsetMap, Repeat, SourceKey, TopicName};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_snapshot::*;
 use crate::config::rules::RuleSet;
 pub use crate::fanout::admission::Reason as Rejection;
-pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
+pub use crate::fanout::producer::{DestinationReport, Latency, ProducerCounters};
 pub(crate) use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
@@ -35,34 +29,27 @@ use crate::status::problem::Problem;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
 use crate::status::reload::RESTART_REPEATS;
-pub use crate::status::slot::StreamCounters;
-pub use crate::status::slot::Watch;
-use crate::status::template::AdviceTemplate;
+pub use crate::status::slot::{StreamCounters, Watch};
+use crate::status::template::{AdviceTemplate, ConditionAdvice};
 use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
 /// The status report of one shard, with every kind of feed.
-#[derive(Clone, Debug)]
-pub(crate) struct ShardStatus {
-    /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
-    pub shard: ShardSnapshot,
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ShardReport {
+    pub figures: ShardFigures,
+    /// The mirror feeds.
+    pub feeds: Vec<FeedReport>,
     pub offsets: OffsetStatus,
-    pub stop_causes: StopCauses,
-    pub routed: Vec<RoutedSnapshot>,
+    pub routed: Vec<RoutedReport>,
     pub lag_times: LagTimes,
     /// The keys of the clusters that have shown several nodes, which are not compared yet.
     pub clusters_awaiting_views: Vec<Arc<str>>,
-    /// For each mirror feed that is copying, the last time at which upstream had no message beyond
-    /// the feed's end offset.
-    pub ends_seen_at: HashMap<FeedId, Millis>,
-    /// The mirror feeds whose lag does not show what a failover would lose.
-    pub copy_verdicts: BTreeMap<FeedId, CopyVerdict>,
     /// The parts of what a failover would lose. The control thread derives them from the above.
     pub losses: Vec<(SourceKey, Option<FailoverLoss>)>,
-    /// The lag of the mirror feeds that know theirs. The control thread adds it.
-    pub lags: HashMap<FeedId, LagFigures>,
-    /// The same for each mirror's partitions without feeds. The latest of all reports counts.
+    /// The lag of each mirror's partitions without feeds. The control thread adds it, and the
+    /// latest of all reports counts.
     pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
     /// The CPU and network usage that the driver has measured. The pipeline derives `bottlenecks`
     /// from it.
@@ -78,29 +65,7 @@ pub(crate) struct ShardStatus {
     pub nodes: BTreeMap<Arc<str>, ClusterNodes>,
 }
 
-impl ShardStatus {
-    pub fn new(shard: ShardSnapshot) -> ShardStatus {
-        ShardStatus {
-            shard,
-            offsets: OffsetStatus::default(),
-            stop_causes: StopCauses::new(),
-            routed: Vec::new(),
-            lag_times: LagTimes::default(),
-            clusters_awaiting_views: Vec::new(),
-            ends_seen_at: HashMap::new(),
-            copy_verdicts: BTreeMap::new(),
-            losses: Vec::new(),
-            lags: HashMap::new(),
-            unstarted: HashMap::new(),
-            usage: ShardResourceUsage::default(),
-            bottlenecks: Vec::new(),
-            traffic: TrafficByCluster::new(),
-            ledgers: BTreeMap::new(),
-            dead_letters: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-        }
-    }
-
+impl ShardReport {
     /// Records that the feeds of `source` may lack topics or partitions that were created after
     /// the time `at`.
     pub fn add_discovery_time(&mut self, source: &SourceKey, at: Option<Millis>, now: Now) {
@@ -122,11 +87,9 @@ pub(crate) enum CopyVerdict {
     NotBegun,
 }
 
-/// What a report carries for and about the sync of consumer offsets.
+/// What a report says about the sync of consumer offsets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OffsetStatus {
-    /// From the shard, for the control thread: the feeds that have a position.
-    pub maps: FeedMaps,
     /// The figures of each mirror's offset sync, which the control thread adds for status.
     pub figures: Vec<(SourceKey, OffsetFigures)>,
     /// Whether each mirror's clients could move to the destination. The control thread adds these,
@@ -134,12 +97,7 @@ pub(crate) struct OffsetStatus {
     pub readiness: Vec<(SourceKey, Millis, ReadinessStatus)>,
 }
 
-/// The mirror feeds that have stopped with a cause, which the control thread saves with the stop.
-pub(crate) type StopCauses = BTreeMap<FeedId, StopCause>;
-
-pub(crate) type FeedMaps = BTreeMap<FeedId, FeedMap>;
-
-/// The offset map of a feed, at the moment of its [`FeedSnapshot`].
+/// The offset map of a feed, at the moment of its [`FeedReport`].
 #[derive(Clone, Debug)]
 pub(crate) struct FeedMap {
     pub map: OffsetMap,
@@ -169,12 +127,12 @@ impl LagTimes {
     }
 }
 
-/// The status report of one shard.
-#[derive(Clone, Debug)]
-pub struct ShardSnapshot {
+/// The figures of a shard's thread.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShardFigures {
     /// Shard number.
     pub shard: u16,
-    /// The time of the snapshot, in microseconds since the Unix epoch.
+    /// The time of the report, in microseconds since the Unix epoch.
     pub taken_at: u64,
     /// Turns of the shard's loop since start: a shard that does not turn is stuck.
     pub loop_turns: u64,
@@ -192,10 +150,6 @@ pub struct ShardSnapshot {
     pub saves: u64,
     /// The number of failed saves since the start.
     pub save_failures: u64,
-    /// The status of each mirror feed.
-    pub feeds: Vec<FeedSnapshot>,
-    /// The status of each Postgres capture.
-    pub captures: Vec<CaptureSnapshot>,
 }
 
 /// How long the stages of a capture took, since this start.
@@ -209,93 +163,36 @@ pub struct Stages {
     pub save: Latency,
 }
 
-/// One routed feed at one moment. Fields mean the same as in [`CaptureSnapshot`].
+/// The status of one routed feed.
 #[derive(Clone, Debug)]
-pub(crate) struct RoutedSnapshot {
+pub(crate) struct RoutedReport {
     pub id: FeedId,
     pub source: SourceKey,
     pub condition: Condition,
-    /// The source's problem with advice of its own. A condition with another reason hides it.
-    pub advised_problem: Option<Problem>,
     pub status: SourceStatus,
+    /// The destination whose ack the oldest pending batch is waiting for.
     pub held_by: Option<TopicName>,
     /// Whether a restart may send the messages again that have passed a held one.
     pub restart_may_repeat: bool,
+    /// The number of batches that still have unacked messages.
     pub pending_batches: usize,
     pub pending_bytes: u64,
+    /// Counters since the first start.
     pub counters: DeliveryCounters,
     pub stages: Stages,
+    /// Messages by routing outcome, since this start.
     pub outlet: ProducerCounters,
     pub outcomes: Outcomes,
     /// The rules whose messages `outcomes` counts.
     pub rules: Arc<RuleSet>,
-    pub destinations: Vec<DestinationSnapshot>,
-    pub topics_acking_from_memory: Vec<TopicName>,
-    pub last_error: Arc<str>,
-    pub failures: u32,
-    pub last_abandon_at: u64,
-    pub epoch: u64,
-}
-
-/// The status of one Postgres capture. Its positions are LSNs.
-#[derive(Clone, Debug)]
-pub struct CaptureSnapshot {
-    /// The feed's id in this process.
-    pub id: FeedId,
-    /// The key of the feed's source.
-    pub source: SourceKey,
-    /// Replication slot.
-    pub slot: Arc<str>,
-    /// Its database.
-    pub database: Arc<str>,
-    /// The feed's status and the reason for it.
-    pub condition: Condition,
-    /// The end of the last transaction whose rows are all acked.
-    pub position: u64,
-    /// How many rows of the transaction after `position` are acked.
-    pub position_rows: u64,
-    /// The position on disk.
-    pub durable_position: u64,
-    /// End of the last transaction that was read.
-    pub received: u64,
-    /// The LSN last confirmed to the server; 0 while no stream is open.
-    pub confirmed: u64,
-    /// The end of the server's WAL, as last reported.
-    pub upstream_end: u64,
-    /// The bytes of WAL between `position` and `upstream_end`, or 0 if the capture is ahead.
-    pub lag_bytes: u64,
-    /// The oldest position that waits for an ack.
-    pub oldest_pending: Option<u64>,
-    /// The destination whose ack `oldest_pending` is waiting for.
-    pub held_by: Option<TopicName>,
-    /// The number of batches that still have unacked messages.
-    pub pending_batches: usize,
-    /// The bytes of those batches.
-    pub pending_bytes: u64,
-    /// The WAL that the slot retains, as last queried.
-    pub wal: Option<Watch>,
-    /// Counters since the first start.
-    pub counters: CaptureCounters,
-    /// Counts of the replication stream, since this start.
-    pub stream: StreamCounters,
-    /// Rows whose `payload_column` gave no payload, since this start.
-    pub without_payload: u64,
-    /// Values sent as the server's text because they do not match their type's format, since this
-    /// start.
-    pub odd_values: u64,
-    /// The latency of each stage.
-    pub stages: Stages,
-    /// Messages by routing outcome, since this start.
-    pub outlet: ProducerCounters,
     /// Every destination, refused ones included.
-    pub destinations: Vec<DestinationSnapshot>,
-    /// Latest gap records.
-    pub gaps: Vec<LsnGap>,
+    pub destinations: Vec<DestinationReport>,
+    pub topics_acking_from_memory: Vec<TopicName>,
     /// Last error of any kind, empty if none.
     pub last_error: Arc<str>,
     /// Consecutive attempts without progress.
     pub failures: u32,
-    /// When a batch was last abandoned, microseconds since the Unix epoch; 0 for never.
+    /// When a batch was last abandoned, in microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
     /// The epoch of the feed's entry in the state file.
     pub epoch: u64,
@@ -312,7 +209,7 @@ pub struct ForeignNode {
 
 /// The status of one mirror feed.
 #[derive(Clone, Debug)]
-pub struct FeedSnapshot {
+pub struct FeedReport {
     /// The feed's id in this process.
     pub id: FeedId,
     /// The key of the feed's source.
@@ -360,6 +257,17 @@ pub struct FeedSnapshot {
     pub sent_records: u64,
     /// The minimum round trip to the destination on the current connection, in whole milliseconds.
     pub round_trip: Option<Duration>,
+    /// For the sync of consumer offsets. It is `None` until the feed has a position.
+    pub offset_map: Option<FeedMap>,
+    /// Why the feed has stopped, if a later resume must rule that out. The control thread saves it.
+    pub stop_cause: Option<StopCause>,
+    /// While the feed is copying, the last time at which upstream had nothing beyond
+    /// `upstream_end`.
+    pub end_seen_at: Option<Millis>,
+    /// Set if the lag does not show what a failover would lose.
+    pub copy_verdict: Option<CopyVerdict>,
+    /// The lag in time and bytes, if the feed knows its end. The control thread adds it.
+    pub lag: Option<LagFigures>,
 }
 
 /// A problem of a source or topic that the control thread found and no feed can report: an
@@ -374,7 +282,7 @@ pub struct SourceFinding {
     pub condition: Condition,
 }
 
-impl FeedSnapshot {
+impl FeedReport {
     /// The feed's name within its source.
     pub(crate) fn subject(&self) -> String {
         format!("{} partition {}", self.upstream, self.partition)
@@ -391,17 +299,10 @@ impl FeedSnapshot {
     }
 }
 
-impl RoutedSnapshot {
-    /// The advice that the source has written for the condition that is shown.
-    pub fn own_advice(&self) -> Option<&AdviceTemplate> {
-        let problem = self.advised_problem.as_ref()?;
-        problem.advice.as_ref().filter(|_| problem.reason.code == self.condition.reason)
-    }
-
+impl RoutedReport {
     /// The completed advice. A capture can also give up the rows that it cannot deliver.
     pub fn advice(&self, advisor: &Advisor) -> Advice {
-        let own = self.own_advice();
-        let mut template = own.map_or_else(|| self.condition.advice.into(), AdviceTemplate::clone);
+        let mut template = AdviceTemplate::from(&self.condition.advice);
         let slot = self.status.slot.as_ref();
         let oldest = slot.and_then(|it| it.oldest_pending).map(Lsn);
         let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION, reason::UNREADABLE];
@@ -416,7 +317,7 @@ impl RoutedSnapshot {
         }
         let names = AdviceNames::of(&self.source).with_some("oldest", oldest);
         let mut advice = advisor.advise(template, &names);
-        advice.is_for_case = own.is_some();
+        advice.is_for_case = matches!(self.condition.advice, ConditionAdvice::ForCase(_));
         advice
     }
 }

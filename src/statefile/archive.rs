@@ -14,7 +14,7 @@ use super::routed::{DeliveryCounters, DeliveryState, OpaqueCheckpoint};
 use super::snapshots::{Cursor, SlotSnapshots, Snapshots, TableSnapshot};
 use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, OpaqueState,
-    RoutedTable, SourceState, StateFile, UnfinishedState,
+    RoutedTable, StateFile, UnfinishedState,
 };
 use crate::batch::{CaptureStatus, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
@@ -405,8 +405,8 @@ impl Stored<CaptureStatus> for Kept {
     }
 }
 
-impl From<&SourceState> for Body {
-    fn from(state: &SourceState) -> Body {
+impl From<&StateFile> for Body {
+    fn from(state: &StateFile) -> Body {
         let feeds = state.feeds.iter().map(|feed| Started {
             copied: Copied { feed: Feed::store(feed), repeats: Stored::store(&feed.repeats) },
             first_count: feed.first_count,
@@ -426,8 +426,9 @@ impl From<&SourceState> for Body {
 }
 
 impl BodyV6 {
-    pub(super) fn new(state: &SourceState, opaque: &[OpaqueState]) -> BodyV6 {
-        BodyV6 { fifth: state.into(), opaque: opaque.iter().map(Opaque::store).collect() }
+    pub(super) fn new(file: &StateFile) -> BodyV6 {
+        let opaque = file.opaque_entries.iter().map(Opaque::store).collect();
+        BodyV6 { fifth: file.into(), opaque }
     }
 
     /// The content of the file; its `generation` is in the header.
@@ -442,16 +443,19 @@ impl BodyV6 {
         let mut captures: Vec<CaptureState> = captures.load();
         captures.iter_mut().zip(tables).for_each(|(it, tables)| it.tables = tables.load());
         captures.iter_mut().zip(destinations).for_each(|(it, all)| it.destinations = all.load());
-        let source = source.into();
-        let feeds = feeds.collect();
-        let state = SourceState { source, shard, generation, saved_at, feeds, captures };
-        StateFile { state, opaque_entries: self.opaque.load(), snapshots: Vec::new() }
+        StateFile {
+            feeds: feeds.collect(),
+            captures,
+            opaque_entries: self.opaque.load(),
+            ..StateFile::empty(source.into(), shard, generation, saved_at)
+        }
     }
 }
 
 impl BodyV7 {
-    pub(super) fn new(sixth: BodyV6, snapshots: &[SlotSnapshots]) -> BodyV7 {
-        BodyV7 { sixth, snapshots: snapshots.iter().map(OfSlot::store).collect() }
+    pub(super) fn new(file: &StateFile) -> BodyV7 {
+        let snapshots = file.snapshots.iter().map(OfSlot::store).collect();
+        BodyV7 { sixth: BodyV6::new(file), snapshots }
     }
 
     pub(super) fn load(self, generation: u64) -> StateFile {
@@ -495,8 +499,8 @@ impl From<BodyV1> for BodyV6 {
 mod old_writers {
     use super::*;
 
-    impl From<&SourceState> for BodyV2 {
-        fn from(state: &SourceState) -> BodyV2 {
+    impl From<&StateFile> for BodyV2 {
+        fn from(state: &StateFile) -> BodyV2 {
             let BodyV3 { source, shard, saved_at, feeds, captures } =
                 Body::from(state).fourth.third;
             let feeds = feeds.into_iter().map(|started| started.copied).collect();
@@ -504,8 +508,8 @@ mod old_writers {
         }
     }
 
-    impl From<&SourceState> for BodyV1 {
-        fn from(state: &SourceState) -> BodyV1 {
+    impl From<&StateFile> for BodyV1 {
+        fn from(state: &StateFile) -> BodyV1 {
             let BodyV2 { source, shard, saved_at, feeds, .. } = BodyV2::from(state);
             let feeds = feeds.into_iter().map(|copied| copied.feed).collect();
             BodyV1 { source, shard, saved_at, feeds }

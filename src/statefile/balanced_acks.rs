@@ -18,7 +18,7 @@ use super::routed::{
     Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, OpaqueCheckpoint, RESET_KIND, RoutedState,
 };
 use super::witness::{KnownMessage, Witness};
-use super::{FeedState, OpaqueState, SourceState, StateFile, StateFiles};
+use super::{FeedState, OpaqueState, StateFile, StateFiles};
 use crate::batch::Fingerprint;
 
 /// Offsets have 64 bits, so this growth limits a partition to 66 spans (I5).
@@ -132,8 +132,8 @@ impl SavedAcks {
     /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have
     /// neither acks nor logs.
     pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
-        let of_source = files.iter().filter(|file| *file.source == *source);
-        SavedAcks::of_entries(of_source.flat_map(|file| files.opaque(source, file.shard)))
+        let of_source = files.usable().filter(|file| *file.source == *source);
+        SavedAcks::of_entries(of_source.flat_map(|file| &file.opaque_entries))
     }
 
     /// The acks among these entries of state files, unless there are none.
@@ -178,13 +178,8 @@ impl SavedAcks {
         self.logs.get(&entry_key(entry)).copied().unwrap_or_default()
     }
 
-    /// Encodes a state file that feeds have moved to, together with their acks.
-    pub fn encode_file(saved: Option<&SavedAcks>, state: &SourceState) -> Vec<u8> {
-        SavedAcks::file(saved, state.clone()).encode()
-    }
-
     /// A state file with the feeds of `state` and the acks that belong to them.
-    pub fn file(saved: Option<&SavedAcks>, state: SourceState) -> StateFile {
+    pub fn file(saved: Option<&SavedAcks>, state: StateFile) -> StateFile {
         let no_acks = BalancedAcks::default();
         let entry = saved.and_then(|saved| {
             SavedAcks::encode(state.feeds.iter().map(|entry| {
@@ -192,7 +187,7 @@ impl SavedAcks {
                 (entry, acks, saved.log_of(entry))
             }))
         });
-        StateFile::new(state, entry)
+        state.with_routed(entry)
     }
 
     /// The entry of a state file that holds the acks of these feeds and their logs, unless there is
@@ -338,8 +333,8 @@ mod tests {
         let (entry, acks) = (entry(), acks_of(1));
         let saved = SavedAcks::encode([(&entry, &acks, SavedLog::default())].into_iter());
         let (source, feeds, captures) = ("m".into(), Vec::new(), Vec::new());
-        let state = SourceState { source, shard: 0, generation: 1, saved_at: 0, feeds, captures };
-        let mut entries = StateFile::new(state, saved).opaque_entries;
+        let state = StateFile { feeds, captures, ..StateFile::empty(source, 0, 1, 0) };
+        let mut entries = state.with_routed(saved).opaque_entries;
         entries[0].checkpoint.bytes = bytes.to_vec();
         SavedAcks::of_entries(&entries).unwrap().log_of(&entry)
     }

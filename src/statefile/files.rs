@@ -1,8 +1,8 @@
 //! A state file with every kind of entry, and the files of a directory as one collection.
 //!
-//! [`SourceState`] holds the entries of format 5: mirror partitions and replication slots. Format 6
-//! adds an [`OpaqueState`] for any other kind of source, and format 7 the progress of each
-//! replication slot's table snapshots.
+//! Format 5 has the entries of mirror partitions and replication slots. Format 6 adds an
+//! [`OpaqueState`] for any other kind of source, and format 7 the progress of each replication
+//! slot's table snapshots.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -11,7 +11,7 @@ use super::control::ControlState;
 use super::inspect::{FoundFile, StateError, newest, newest_slot_entries};
 use super::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RESET_KIND, RoutedState};
 use super::snapshots::{SlotSnapshots, Snapshots};
-use super::{SourceState, format};
+use super::{StateFile, format};
 use crate::batch::SourceKey;
 
 /// The saved entry of a routed source that encodes its own checkpoint, which is therefore *opaque*
@@ -22,46 +22,31 @@ pub(crate) struct OpaqueState {
     pub checkpoint: OpaqueCheckpoint,
 }
 
-/// The content of one state file.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct StateFile {
-    pub state: SourceState,
-    pub opaque_entries: Vec<OpaqueState>,
-    pub snapshots: Vec<SlotSnapshots>,
-}
-
 impl StateFile {
-    /// Builds a file's content from `state` and the entries of the `routed` sources.
-    pub fn new(mut state: SourceState, routed: impl IntoIterator<Item = RoutedState>) -> StateFile {
-        let mut opaque = Vec::new();
-        let mut all = Vec::new();
+    /// Adds the entries of routed sources.
+    pub(crate) fn with_routed(mut self, routed: impl IntoIterator<Item = RoutedState>) -> Self {
         for RoutedState { delivery, checkpoint } in routed {
             match checkpoint {
                 Checkpoint::Slot(slot, snapshots, guarded) => {
                     if snapshots != Snapshots::default() || !guarded.is_empty() {
-                        all.push(SlotSnapshots { slot: slot.slot.clone(), snapshots, guarded });
+                        let slot = slot.slot.clone();
+                        self.snapshots.push(SlotSnapshots { slot, snapshots, guarded });
                     }
-                    state.captures.push(delivery.with_slot(*slot));
+                    self.captures.push(delivery.with_slot(*slot));
                 }
-                Checkpoint::Opaque(checkpoint) => opaque.push(OpaqueState { delivery, checkpoint }),
+                Checkpoint::Opaque(checkpoint) => {
+                    self.opaque_entries.push(OpaqueState { delivery, checkpoint })
+                }
             }
         }
-        StateFile { state, opaque_entries: opaque, snapshots: all }
-    }
-
-    /// The bytes of the file; see [`format::encode_entries`].
-    pub fn encode(&self) -> Vec<u8> {
-        format::encode_entries(&self.state, &self.opaque_entries, &self.snapshots)
+        self
     }
 }
 
 /// The state files of a directory, unusable ones included. Dereferences to the list of files.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StateFiles {
+pub struct StateFiles {
     found: Vec<FoundFile>,
-    /// The checkpoints that sources encode themselves, by the source and shard of their file.
-    opaque: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
-    snapshots: BTreeMap<(SourceKey, u16), Vec<SlotSnapshots>>,
     controls: BTreeMap<SourceKey, ControlState>,
 }
 
@@ -74,14 +59,7 @@ impl StateFiles {
         file: String,
         bytes: Result<&[u8], StateError>,
     ) {
-        let read = bytes.and_then(|bytes| {
-            Ok(format::decode_up_to_version(format::LATEST_VERSION, bytes, &file)?)
-        });
-        let state = read.map(|StateFile { state, opaque_entries: opaque, snapshots }| {
-            self.snapshots.insert((source.into(), shard), snapshots);
-            self.opaque.insert((source.into(), shard), opaque);
-            state
-        });
+        let state = bytes.and_then(|bytes| Ok(format::decode(bytes, &file)?));
         self.found.push(FoundFile { source: source.into(), shard, file, state });
     }
 
@@ -109,19 +87,18 @@ impl StateFiles {
     pub fn of(&self, source: &str) -> StateFiles {
         let found = self.found.iter().filter(|file| *file.source == *source).cloned().collect();
         let controls = self.controls.get(source).map(|state| (source.into(), state.clone()));
-        let opaque = self.opaque.clone();
-        let snapshots = self.snapshots.clone();
-        StateFiles { found, opaque, snapshots, controls: controls.into_iter().collect() }
+        StateFiles { found, controls: controls.into_iter().collect() }
     }
 
     /// Whether `source` has nothing saved, apart from what a reset has left.
     pub fn is_new(&self, source: &str) -> bool {
         let is_left_by_reset = |file: &FoundFile| {
-            let opaque = self.opaque(source, file.shard);
-            file.state
-                .as_ref()
-                .is_ok_and(|state| state.feeds.is_empty() && state.captures.is_empty())
-                && matches!(opaque, [entry] if entry.checkpoint.kind == RESET_KIND)
+            let Ok(StateFile { feeds, captures, opaque_entries, .. }) = &file.state else {
+                return false;
+            };
+            feeds.is_empty()
+                && captures.is_empty()
+                && matches!(&opaque_entries[..], [entry] if entry.checkpoint.kind == RESET_KIND)
         };
         self.found.iter().filter(|file| *file.source == *source).all(is_left_by_reset)
             && self.control(source).has_only_forgotten_positions()
@@ -136,25 +113,12 @@ impl StateFiles {
 
     pub fn remove_source(&mut self, source: &str) {
         self.found.retain(|file| *file.source != *source);
-        self.opaque.retain(|(key, _), _| **key != *source);
-        self.snapshots.retain(|(key, _), _| **key != *source);
         self.controls.remove(source);
     }
 
     /// The content of every usable file.
-    pub fn usable(&self) -> impl Iterator<Item = &SourceState> + Clone {
+    pub fn usable(&self) -> impl Iterator<Item = &StateFile> + Clone {
         self.found.iter().filter_map(|file| file.state.as_ref().ok())
-    }
-
-    /// The entries with a checkpoint that the source encodes itself, in the file of `source` and
-    /// `shard`.
-    pub fn opaque(&self, source: &str, shard: u16) -> &[OpaqueState] {
-        self.opaque.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
-    }
-
-    /// The saved progress of table snapshots in the file of `source` and `shard`.
-    pub fn snapshots(&self, source: &str, shard: u16) -> &[SlotSnapshots] {
-        self.snapshots.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
     }
 
     /// The newest entry of each replication slot in the files of `source`, with the progress of
@@ -162,8 +126,7 @@ impl StateFiles {
     pub fn newest_slots(&self, source: &str) -> Vec<RoutedState> {
         let files = self.usable().filter(|file| *file.source == *source);
         let entries = newest_slot_entries(files).into_iter().map(|(file, capture)| {
-            let saved =
-                self.snapshots(source, file.shard).iter().find(|it| it.slot == capture.slot);
+            let saved = file.snapshots.iter().find(|it| it.slot == capture.slot);
             let snapshots = saved.map(|it| it.snapshots.clone()).unwrap_or_default();
             let guarded = saved.map(|it| it.guarded.clone()).unwrap_or_default();
             RoutedState::of_slot(capture.clone(), snapshots, guarded)
@@ -173,10 +136,10 @@ impl StateFiles {
 
     /// For each kind of source that encodes its own checkpoint, the newest entry in the files of
     /// `source`, with the file that holds it.
-    pub fn newest_opaque(&self, source: &str) -> Vec<(&SourceState, &OpaqueState)> {
+    pub fn newest_opaque(&self, source: &str) -> Vec<(&StateFile, &OpaqueState)> {
         let mut entries = newest(
             self.usable().filter(|file| *file.source == *source),
-            |file| self.opaque(source, file.shard),
+            |file| &file.opaque_entries,
             |OpaqueState { delivery, checkpoint }| {
                 (&checkpoint.kind, (delivery.epoch, delivery.sequence), delivery.clean_stop)
             },
@@ -184,18 +147,9 @@ impl StateFiles {
         entries.retain(|(_, entry)| !entry.checkpoint.is_mirror_acks());
         entries
     }
-
-    /// Encodes the file of `state`'s source and shard with `state` as its new content. The existing
-    /// file's source-encoded checkpoints are kept, and so is the snapshot progress of each
-    /// replication slot that `state` still has.
-    pub fn rewrite(&self, state: &SourceState) -> Vec<u8> {
-        let mut snapshots = self.snapshots(&state.source, state.shard).to_vec();
-        snapshots.retain(|it| state.captures.iter().any(|capture| capture.slot == it.slot));
-        format::encode_entries(state, self.opaque(&state.source, state.shard), &snapshots)
-    }
 }
 
-/// Wraps files that have only mirror partitions and replication slots.
+#[cfg(test)]
 impl From<Vec<FoundFile>> for StateFiles {
     fn from(found: Vec<FoundFile>) -> StateFiles {
         StateFiles { found, ..StateFiles::default() }

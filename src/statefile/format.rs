@@ -11,7 +11,7 @@
 //!   │ zeros up to the next multiple of 4096, which is the length of the file               │
 //!   └──────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! Integers are little endian. Decoding accepts only the exact output of [`encode`] and never
+//! Integers are little endian. Decoding accepts only the exact output of [`StateFile::encode`] and never
 //! repairs a file.
 
 use std::collections::HashSet;
@@ -25,10 +25,7 @@ use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6, BodyV7};
 use super::inspect::{is_source_key, parse_file_name};
 use super::routed::OpaqueCheckpoint;
 use super::snapshots::{self, SlotSnapshots};
-use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, SourceState, StateFile, capture};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::statefile_format::*;
+use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, StateFile, capture};
 
 /// The length of every file is a multiple of this, because `O_DIRECT` writes whole blocks.
 pub const BLOCK: usize = 4096;
@@ -40,7 +37,7 @@ pub const VERSION: u32 = 5;
 pub(crate) const OPAQUE_CHECKPOINT_VERSION: u32 = 6;
 /// The newest format version that this program reads and writes. It adds further state for each
 /// replication slot, such as the progress of table snapshots.
-pub(crate) const LATEST_VERSION: u32 = 7;
+pub const LATEST_VERSION: u32 = 7;
 /// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;
 /// The first bytes of a file. The non-ASCII byte and the newline expose damage by text tools.
@@ -144,35 +141,25 @@ pub enum Fault {
     },
 }
 
-/// Encodes a state file that has only mirror partitions and replication slots. The length of the
-/// result is a multiple of [`BLOCK`].
-///
-/// # Panics
-/// If `state` is inconsistent, because an unreadable file must not replace a good one.
-pub fn encode(state: &SourceState) -> Vec<u8> {
-    encode_entries(state, &[], &[])
-}
-
-/// Like [`encode`]. The file has the oldest format that holds its entries, so that a release
-/// which reads format 5 can still open the files of mirrors and captures.
-pub(super) fn encode_entries(
-    state: &SourceState,
-    opaque: &[OpaqueState],
-    snapshots: &[SlotSnapshots],
-) -> Vec<u8> {
-    if let Err(fault) =
-        check_entries(state, opaque).and_then(|()| snapshots::check(snapshots, state))
-    {
-        panic!("inconsistent state of source {:?} is not saved: {fault}", state.source);
+impl StateFile {
+    /// The bytes of the file, whose length is a multiple of [`BLOCK`]. The file has the oldest
+    /// format that holds its entries, so that an operator can go back to an earlier release.
+    ///
+    /// # Panics
+    /// If the entries are inconsistent, because an unreadable file must not replace a good one.
+    pub fn encode(&self) -> Vec<u8> {
+        if let Err(fault) = check_entries(self) {
+            panic!("inconsistent state of source {:?} is not saved: {fault}", self.source);
+        }
+        let (version, body) = match (&self.opaque_entries[..], &self.snapshots[..]) {
+            ([], []) => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(self))),
+            (_, []) => (OPAQUE_CHECKPOINT_VERSION, rkyv::to_bytes(&BodyV6::new(self))),
+            _ => (LATEST_VERSION, rkyv::to_bytes(&BodyV7::new(self))),
+        };
+        let body = body
+            .expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
+        add_header_and_padding(version, self.generation, &body)
     }
-    let (version, body) = match (opaque, snapshots) {
-        ([], []) => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(state))),
-        (_, []) => (OPAQUE_CHECKPOINT_VERSION, rkyv::to_bytes(&BodyV6::new(state, opaque))),
-        _ => (LATEST_VERSION, rkyv::to_bytes(&BodyV7::new(BodyV6::new(state, opaque), snapshots))),
-    };
-    let body =
-        body.expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
-    add_header_and_padding(version, state.generation, &body)
 }
 
 /// A file's bytes: the header, `body` and the padding.
@@ -196,15 +183,11 @@ pub(crate) fn with_padding(bytes: &[u8]) -> Vec<u8> {
     image
 }
 
-/// Decodes a file of format `known` or older. `file` names the file in errors. If its last
-/// component is a state file name, the source and shard must match that name.
-pub(crate) fn decode_up_to_version(
-    known: u32,
-    bytes: &[u8],
-    file: &str,
-) -> Result<StateFile, FormatError> {
-    decode_without_name_check(bytes, known)
-        .and_then(|read| check_file_name(&read.state, file).map(|()| read))
+/// Decodes a state file of any format. `file` names the file in errors. If its last component is a
+/// state file name, the source and shard must match that name.
+pub fn decode(bytes: &[u8], file: &str) -> Result<StateFile, FormatError> {
+    decode_without_name_check(bytes)
+        .and_then(|read| check_file_name(&read, file).map(|()| read))
         .map_err(|fault| FormatError { file: file.to_owned(), fault })
 }
 
@@ -270,11 +253,10 @@ pub(super) fn verify_and_split_file(
     Ok((header, body))
 }
 
-fn decode_without_name_check(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
-    let (header, body) = verify_and_split_file(bytes, known)?;
+fn decode_without_name_check(bytes: &[u8]) -> Result<StateFile, Fault> {
+    let (header, body) = verify_and_split_file(bytes, LATEST_VERSION)?;
     let read = read_body(body, &header)?;
-    check_entries(&read.state, &read.opaque_entries)?;
-    snapshots::check(&read.snapshots, &read.state)?;
+    check_entries(&read)?;
     if header.version == LATEST_VERSION && read.snapshots.is_empty() {
         inconsistency_error("format 7".to_owned(), "no snapshot".to_owned(), "at least one")?;
     }
@@ -367,7 +349,7 @@ fn read_body(body: &[u8], header: &CheckedHeader) -> Result<StateFile, Fault> {
 }
 
 /// Checks the constraints that the archive's types cannot express.
-fn check_entries(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
+fn check_entries(state: &StateFile) -> Result<(), Fault> {
     if !is_source_key(&state.source) {
         let seen = format!("key {:?}", state.source);
         return inconsistency_error("source".to_owned(), seen, "one or more of a-z, 0-9, _, -");
@@ -392,7 +374,7 @@ fn check_entries(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Faul
         }
     }
     let mut kinds = HashSet::new();
-    for OpaqueState { delivery, checkpoint } in opaque {
+    for OpaqueState { delivery, checkpoint } in &state.opaque_entries {
         let OpaqueCheckpoint { kind, bytes, display, .. } = checkpoint;
         let (seen, expected) = if !is_source_key(kind) || kind.len() > 64 {
             ("that name".to_owned(), "1 to 64 of a-z, 0-9, _, -")
@@ -409,7 +391,7 @@ fn check_entries(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Faul
         };
         return inconsistency_error(format!("checkpoint of kind {kind:?}"), seen, expected);
     }
-    Ok(())
+    snapshots::check(state)
 }
 
 fn check_feed(feed: &FeedState) -> Result<(), Fault> {
@@ -466,7 +448,7 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
     Ok(())
 }
 
-fn check_file_name(state: &SourceState, file: &str) -> Result<(), Fault> {
+fn check_file_name(state: &StateFile, file: &str) -> Result<(), Fault> {
     let name = file.rsplit('/').next().unwrap_or(file);
     match parse_file_name(name) {
         Some((source, shard)) if source != &*state.source || shard != state.shard => {
@@ -539,7 +521,7 @@ mod tests {
     }
 
     /// What an encoder without `check` would write.
-    fn unchecked(change: impl FnOnce(&mut SourceState)) -> Vec<u8> {
+    fn unchecked(change: impl FnOnce(&mut StateFile)) -> Vec<u8> {
         let mut state = full_state();
         change(&mut state);
         sealed(&rkyv::to_bytes::<rancor::Error>(&Body::from(&state)).unwrap(), |_| ())
@@ -548,7 +530,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_field_survives(state in any_state()) {
-            let image = encode(&state);
+            let image = state.encode();
             prop_assert_eq!(image.len() % BLOCK, 0);
             let name = format!("dir/{}.{}.state", state.source, state.shard);
             prop_assert_eq!(decode(&image, &name).unwrap(), state);
@@ -586,7 +568,7 @@ mod tests {
     #[test]
     fn version_5_files_stay_readable_and_writable() {
         assert_eq!(decode(GOLDEN, "orders.5.state").unwrap(), full_state());
-        assert!(encode(&full_state()) == GOLDEN, "the bytes of version 5 changed: that needs a 6");
+        assert!(full_state().encode() == GOLDEN, "the bytes of version 5 changed: that needs a 6");
     }
 
     #[test]
@@ -721,7 +703,7 @@ mod tests {
 
     #[test]
     fn values_that_contradict_each_other_are_refused() {
-        type Change = fn(&mut SourceState);
+        type Change = fn(&mut StateFile);
         let changes: [(&str, Change); 21] = [
             ("no source key", |s| s.source = "".into()),
             ("path as source key", |s| s.source = "../x".into()),
@@ -767,7 +749,7 @@ mod tests {
     fn a_state_that_no_start_would_read_is_not_encoded() {
         let mut state = full_state();
         state.feeds[0].deltas.clear();
-        encode(&state);
+        state.encode();
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub use capture::{
 };
 
 use super::format::{Fault, FormatError};
-use super::{Counters, FeedState, SourceState};
+use super::{Counters, FeedState, StateFile};
 use crate::batch::{Repeat, SourceKey, TopicName};
 
 /// Why a state file is unusable.
@@ -56,7 +56,7 @@ pub struct FoundFile {
     /// Path, for messages.
     pub file: String,
     /// The decoded content.
-    pub state: Result<SourceState, StateError>,
+    pub state: Result<StateFile, StateError>,
 }
 
 /// `<source>.<shard>.state`.
@@ -80,13 +80,13 @@ pub fn is_source_key(key: &str) -> bool {
 }
 
 /// The newest entry of every feed in the files of one source, in order of name and partition.
-pub fn newest_feeds<'a>(files: impl IntoIterator<Item = &'a SourceState>) -> Vec<FeedState> {
+pub fn newest_feeds<'a>(files: impl IntoIterator<Item = &'a StateFile>) -> Vec<FeedState> {
     winners(files).into_iter().map(|(_, feed)| feed.clone()).collect()
 }
 
 fn winners<'a>(
-    files: impl IntoIterator<Item = &'a SourceState>,
-) -> Vec<(&'a SourceState, &'a FeedState)> {
+    files: impl IntoIterator<Item = &'a StateFile>,
+) -> Vec<(&'a StateFile, &'a FeedState)> {
     let describe = |feed: &'a FeedState| {
         ((&feed.upstream, &feed.downstream, feed.partition), feed.version(), feed.clean_stop)
     };
@@ -99,10 +99,10 @@ fn winners<'a>(
 /// Of two entries with the same version the one without a clean stop wins, because an unnecessary
 /// settle only costs seconds. After that the later file wins.
 pub(super) fn newest<'a, E, K: Ord>(
-    files: impl IntoIterator<Item = &'a SourceState>,
-    entries: impl Fn(&'a SourceState) -> &'a [E],
+    files: impl IntoIterator<Item = &'a StateFile>,
+    entries: impl Fn(&'a StateFile) -> &'a [E],
     describe: impl Fn(&'a E) -> (K, (u64, u64), bool),
-) -> Vec<(&'a SourceState, &'a E)> {
+) -> Vec<(&'a StateFile, &'a E)> {
     let mut newest = BTreeMap::new();
     for file in files {
         for entry in entries(file) {
@@ -308,7 +308,7 @@ fn file_report(found: &FoundFile) -> FileReport {
     }
 }
 
-fn feed_report(file: &SourceState, feed: &FeedState) -> FeedReport {
+fn feed_report(file: &StateFile, feed: &FeedState) -> FeedReport {
     let deltas = feed.deltas.iter();
     let piece = deltas.clone().rev().find(|piece| piece.from_upstream <= feed.position);
     FeedReport {
@@ -373,8 +373,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn on_shard(shard: u16, feeds: Vec<FeedState>) -> SourceState {
-        SourceState { shard, feeds, ..full_state() }
+    fn on_shard(shard: u16, feeds: Vec<FeedState>) -> StateFile {
+        StateFile { shard, feeds, ..full_state() }
     }
 
     #[test]

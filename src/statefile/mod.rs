@@ -31,11 +31,11 @@ pub use capture::{
     CaptureCounters, CaptureState, LsnGap, MAX_DESTINATIONS, MAX_ROUTED, MAX_WHY, RoutedTable,
     UnfinishedState,
 };
-pub(crate) use files::{OpaqueState, StateFile, StateFiles};
+pub(crate) use files::{OpaqueState, StateFiles};
 
 /// The mirror partitions and replication slots in one state file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SourceState {
+pub struct StateFile {
     /// Key in `[sources.<key>]`.
     pub source: SourceKey,
     /// Shard that wrote the file.
@@ -48,12 +48,25 @@ pub struct SourceState {
     pub feeds: Vec<FeedState>,
     /// Replication slots in no particular order.
     pub captures: Vec<CaptureState>,
+    /// The entries of the sources that encode their own checkpoint.
+    pub(crate) opaque_entries: Vec<OpaqueState>,
+    /// The progress of the table snapshots of `captures`.
+    pub(crate) snapshots: Vec<snapshots::SlotSnapshots>,
 }
 
-impl SourceState {
+impl StateFile {
     /// A file without mirror feeds and replication slots.
-    pub(crate) fn empty(source: SourceKey, shard: u16, generation: u64, saved_at: u64) -> Self {
-        SourceState { source, shard, generation, saved_at, feeds: Vec::new(), captures: Vec::new() }
+    pub fn empty(source: SourceKey, shard: u16, generation: u64, saved_at: u64) -> Self {
+        StateFile {
+            source,
+            shard,
+            generation,
+            saved_at,
+            feeds: Vec::new(),
+            captures: Vec::new(),
+            opaque_entries: Vec::new(),
+            snapshots: Vec::new(),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
-    SourceState, UnfinishedState,
+    StateFile, UnfinishedState,
 };
 use crate::batch::{CaptureStatus, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
@@ -150,47 +150,49 @@ pub(super) fn fresh_capture() -> CaptureState {
 }
 
 /// Both feeds alone; the content of the golden file of version 1.
-pub(super) fn mirror_state() -> SourceState {
-    let mut state = SourceState { captures: Vec::new(), ..second_state() };
+pub(super) fn mirror_state() -> StateFile {
+    let mut state = StateFile { captures: Vec::new(), ..second_state() };
     state.feeds.iter_mut().for_each(|feed| feed.repeats.clear());
     state
 }
 
 /// The content of the golden file of version 2.
-pub(super) fn second_state() -> SourceState {
+pub(super) fn second_state() -> StateFile {
     let mut state = third_state();
     state.feeds.iter_mut().for_each(|feed| feed.first_count = None);
     state
 }
 
 /// The content of the golden file of version 3.
-pub(super) fn third_state() -> SourceState {
+pub(super) fn third_state() -> StateFile {
     let mut state = fourth_state();
     state.captures.iter_mut().for_each(|capture| capture.tables.clear());
     state
 }
 
 /// The content of the golden file of version 4.
-pub(super) fn fourth_state() -> SourceState {
+pub(super) fn fourth_state() -> StateFile {
     let mut state = full_state();
     state.captures.iter_mut().for_each(|capture| capture.destinations.clear());
     state
 }
 
 /// Both feeds and both captures; the content of the golden file.
-pub(super) fn full_state() -> SourceState {
-    SourceState {
+pub(super) fn full_state() -> StateFile {
+    StateFile {
         source: "orders".into(),
         shard: 5,
         generation: 0x0102_0304_0506_0708,
         saved_at: 1_752_000_000_000_000,
         feeds: vec![full_feed(), fresh_feed()],
         captures: vec![full_capture(), fresh_capture()],
+        opaque_entries: Vec::new(),
+        snapshots: Vec::new(),
     }
 }
 
 /// Any state a shard may save, every field at random.
-pub(super) fn any_state() -> impl Strategy<Value = SourceState> {
+pub(super) fn any_state() -> impl Strategy<Value = StateFile> {
     let feeds = prop::collection::vec(any_feed(), 0..5).prop_map(|mut feeds| {
         for (at, feed) in feeds.iter_mut().enumerate() {
             feed.partition = feed.partition.wrapping_shl(3) | at as u32;
@@ -202,7 +204,9 @@ pub(super) fn any_state() -> impl Strategy<Value = SourceState> {
         captures.into_iter().map(|(slot, c)| CaptureState { slot, ..c }).collect()
     });
     ("[a-z0-9_-]{1,40}", any::<u16>(), any::<u64>(), any::<u64>(), feeds, captures).prop_map(
-        |(source, shard, generation, saved_at, feeds, captures)| SourceState {
+        |(source, shard, generation, saved_at, feeds, captures)| StateFile {
+            opaque_entries: Vec::new(),
+            snapshots: Vec::new(),
             source: source.into(),
             shard,
             generation,

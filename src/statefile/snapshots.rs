@@ -1,6 +1,6 @@
 //! The snapshots of a capture's tables, which format 7 saves beside the position of its slot.
 
-use super::SourceState;
+use super::StateFile;
 use super::format::Fault;
 use super::guarded::GuardedTable;
 
@@ -74,7 +74,8 @@ fn key_columns(mut key: &[u8]) -> Option<usize> {
 }
 
 /// Checks the constraints that the archive's types cannot express.
-pub(super) fn check(all: &[SlotSnapshots], state: &SourceState) -> Result<(), Fault> {
+pub(super) fn check(state: &StateFile) -> Result<(), Fault> {
+    let all = &state.snapshots;
     for (index, SlotSnapshots { slot, snapshots, guarded }) in all.iter().enumerate() {
         let bad = |seen: String, expected| {
             Err(Fault::Inconsistent { place: format!("snapshots of {slot:?}"), seen, expected })

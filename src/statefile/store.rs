@@ -11,10 +11,9 @@
 //! have dropped the pages and would then report success. The old file is untouched until the
 //! rename. The driver performs each operation and reports its result.
 
-use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use super::format::BLOCK;
 use super::inspect::file_name;
@@ -339,8 +338,8 @@ impl Save {
 
 #[cfg(test)]
 mod tests {
-    use super::super::SourceState;
-    use super::super::format::{decode, encode};
+    use super::super::StateFile;
+    use super::super::format::decode;
     use super::super::model_disk::{Direct, Disk, Fault, Survival};
     use super::super::samples::full_state;
     use super::*;
@@ -353,8 +352,8 @@ mod tests {
     const DIRECTS: [Direct; 3] = [Direct::Works, Direct::RefusedAtOpen, Direct::RefusedAtWrite];
 
     /// A state whose length in blocks changes from one generation to the next.
-    fn state(generation: u64) -> SourceState {
-        let mut state = SourceState { generation, ..full_state() };
+    fn state(generation: u64) -> StateFile {
+        let mut state = StateFile { generation, ..full_state() };
         let feed = state.feeds[0].clone();
         for partition in 0..(generation % 3) as u32 * 10 {
             let mut more = feed.clone();
@@ -366,7 +365,7 @@ mod tests {
 
     /// By generation, as many as the tests use.
     static IMAGES: LazyLock<Vec<Vec<u8>>> =
-        LazyLock::new(|| (0..40).map(|generation| encode(&state(generation))).collect());
+        LazyLock::new(|| (0..40).map(|generation| state(generation).encode()).collect());
 
     fn save(generation: u64) -> Save {
         Save::new(Path::new(DIR), "orders", 5, IMAGES[generation as usize].clone(), true)
@@ -436,10 +435,10 @@ mod tests {
     fn disk(direct: Direct, old: Option<u64>, stale_temp: bool) -> Disk {
         let mut disk = Disk::new(direct);
         if let Some(old) = old {
-            disk.put(Path::new(FILE), &encode(&state(old)));
+            disk.put(Path::new(FILE), &state(old).encode());
         }
         if stale_temp {
-            disk.put(Path::new(TEMP), &encode(&state(99))[..1000]);
+            disk.put(Path::new(TEMP), &state(99).encode()[..1000]);
         }
         disk
     }
@@ -448,7 +447,7 @@ mod tests {
     fn order_of_one_save_is_write_sync_rename_syncdir() {
         let mut disk = disk(Direct::Works, Some(1), false);
         let (result, ops) = run(&mut disk, &mut save(2), |_, _| None, |_| ());
-        let image = encode(&state(2)).len();
+        let image = state(2).encode().len();
         let temp = PathBuf::from(TEMP);
         let file = PathBuf::from(FILE);
         assert_eq!(result, Ok(()));
@@ -589,7 +588,7 @@ mod tests {
 
     #[test]
     fn short_writes_go_on_at_whole_blocks() {
-        let image = encode(&state(2)).len();
+        let image = state(2).encode().len();
         assert!(image >= 2 * BLOCK);
         let short = |n: usize, _: &Op| (n == 1).then_some(Fault::Short(BLOCK + 700));
         let mut disk = disk(Direct::Works, None, false);

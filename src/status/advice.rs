@@ -242,7 +242,7 @@ impl Advisor {
     }
 
     /// The advice in one line.
-    pub fn fill(&self, template: &str, names: &AdviceNames) -> String {
+    pub fn fill(&self, template: impl Into<AdviceTemplate>, names: &AdviceNames) -> String {
         self.advise(template, names).to_string()
     }
 
@@ -379,7 +379,7 @@ mod tests {
             "`tidegate restart --config '/etc/a b.toml' shop --accept-gap`"
         );
         assert!(advice(false, ACCEPT_GAP).starts_with("`tidegate run "));
-        let resume = super::super::reason::PAUSED.advice;
+        let resume = super::super::reason::PAUSED.advice.remedies[0].1;
         assert!(advice(true, resume).ends_with("resume --config '/etc/a b.toml' shop`"));
         assert!(advice(false, resume).ends_with("needs listen and token in [admin])"));
     }
@@ -388,17 +388,20 @@ mod tests {
     fn under_systemd_no_advice_starts_the_daemon_by_hand() {
         use crate::status::reason::{NAMED, STATE_SHARED, VARIANTS};
 
-        let advice = |has_admin, is_of_user, template| {
+        let advice = |has_admin, is_of_user, template: AdviceTemplate| {
             let service = Some(Service { unit: "tidegate@1".into(), is_of_user });
             Advisor { has_admin, service, ..Advisor::default() }
                 .fill(template, &AdviceNames::of("shop"))
         };
-        assert_eq!(advice(false, false, "<reload>"), "reload with `systemctl reload tidegate@1`");
+        assert_eq!(
+            advice(false, false, "<reload>".into()),
+            "reload with `systemctl reload tidegate@1`"
+        );
         let restart = "restart the daemon with `systemctl --user restart tidegate@1`";
-        assert_eq!(advice(false, true, "<restart>"), restart);
-        assert!(advice(true, true, STATE_SHARED.advice).contains(restart));
+        assert_eq!(advice(false, true, "<restart>".into()), restart);
+        assert!(advice(true, true, STATE_SHARED.advice.into()).contains(restart));
         for (name, reason) in NAMED.iter().chain(VARIANTS) {
-            let text = advice(false, false, reason.advice);
+            let text = advice(false, false, reason.advice.into());
             assert!(!text.contains("tidegate run --config <config>`"), "{name}: {text}");
             assert!(!text.replace("the daemon with `systemctl", "").contains("restart the daemon"));
         }

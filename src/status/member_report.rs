@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::dead_letters::LetterCount;
 use super::failover::{FailoverLoss, LossReport, micros};
 use super::group::{GroupStatus, MemberStatus};
+use super::template::AdviceTemplate;
 use super::{Status, reason};
 use crate::time::{Now, UnixMicros};
 
@@ -248,7 +249,7 @@ impl<'a> Members<'a> {
         let reason::Reason { code, status, advice } = reason::JOINING;
         Some(json!({
             "status": status.as_str(), "reason": code, "since": now.to_string(), "detail": detail,
-            "seen": "", "advice": advice, "cause": "", "remedies": [], "subject": "",
+            "seen": "", "advice": AdviceTemplate::from(advice).to_string(), "cause": "", "remedies": [], "subject": "",
         }))
     }
 

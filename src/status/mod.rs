@@ -28,7 +28,9 @@ pub(crate) mod snapshots;
 pub(crate) mod template;
 pub(crate) mod traffic;
 
+use self::problem::Problem;
 use self::reason::Reason;
+use self::template::ConditionAdvice;
 use crate::time::Now;
 
 /// The state of a feed or source, as operators see it.
@@ -71,26 +73,41 @@ pub struct Condition {
     pub reason: &'static str,
     /// The observed facts and figures, or empty.
     pub detail: String,
-    /// What an operator should do, or empty. Reports fill in placeholders such as `<source>`.
-    pub advice: &'static str,
+    /// What an operator should do. Reports fill in placeholders such as `<source>`.
+    pub advice: ConditionAdvice,
     /// The start time, in microseconds since the Unix epoch.
     pub since: u64,
 }
 
 impl Condition {
+    /// The condition that has had this problem since a time in microseconds since the Unix epoch.
+    pub fn new(problem: impl Into<Problem>, since: u64) -> Condition {
+        let Problem { reason, detail, advice } = problem.into();
+        let advice = match advice {
+            Some(advice) => ConditionAdvice::ForCase(advice.into()),
+            None => ConditionAdvice::OfReason(reason.advice),
+        };
+        Condition { status: reason.status, reason: reason.code, detail, advice, since }
+    }
+
     /// Replaces the condition. It keeps its `since` as long as the reason stays the same.
-    pub(crate) fn update(&mut self, reason: Reason, detail: String, now: Now) {
-        let is_same = (self.reason, self.status) == (reason.code, reason.status);
-        let since = if is_same { self.since } else { now.wall.0 };
-        *self = Condition { since, ..condition(reason, detail, now) };
+    pub fn update(&mut self, problem: Problem, now: Now) {
+        let is_same = (self.reason, self.status) == (problem.reason.code, problem.reason.status);
+        *self = Condition::new(problem, if is_same { self.since } else { now.wall.0 });
     }
 
     /// Gives a running feed that reports nothing else this reason, if there is a `detail` for it.
-    pub(crate) fn or_note(self, reason: Reason, detail: impl FnOnce() -> Option<String>) -> Self {
+    pub fn or_note(self, reason: Reason, detail: impl FnOnce() -> Option<String>) -> Self {
+        self.or_problem(|| Some((reason, detail()?).into()))
+    }
+
+    /// Gives a running feed that reports nothing else this problem, if there is one. The feed is
+    /// still running then.
+    pub fn or_problem(self, problem: impl FnOnce() -> Option<Problem>) -> Self {
         let is_plain = self.status == Status::Running && self.reason.is_empty();
-        match is_plain.then(detail).flatten() {
-            Some(detail) => {
-                Condition { reason: reason.code, advice: reason.advice, detail, ..self }
+        match is_plain.then(problem).flatten() {
+            Some(problem) => {
+                Condition { status: self.status, ..Condition::new(problem, self.since) }
             }
             None => self,
         }
@@ -99,6 +116,5 @@ impl Condition {
 
 /// A condition that begins now.
 pub fn condition(reason: Reason, detail: String, now: Now) -> Condition {
-    let Reason { code, status, advice } = reason;
-    Condition { status, reason: code, detail, advice, since: now.wall.0 }
+    Condition::new((reason, detail), now.wall.0)
 }

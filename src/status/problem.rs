@@ -1,15 +1,15 @@
-//! What a routed source reports when the advice depends on the case, such as SQL with the name of
-//! a table. The released [`Condition`](super::Condition) can hold only constant advice.
+//! What a source reports: a reason, what was seen, and possibly advice for the case, such as SQL
+//! with the name of a table. With its start time, it becomes a [`Condition`](super::Condition).
 
 use std::fmt;
 
 use super::reason::Reason;
 use super::template::AdviceTemplate;
 
-/// The released field `detail` ends with these words and the advice for the case.
+/// In `/status`, the field `detail` ends with these words and the advice for the case.
 pub(crate) const TO_DO: &str = "; to do: ";
 
-/// A reason, what was seen, and what to do. It displays as the released field `detail`.
+/// A reason, what was seen, and what to do. It displays as the field `detail` of `/status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub reason: Reason,

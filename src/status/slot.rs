@@ -7,24 +7,35 @@ use super::snapshots::SnapshotStatus;
 use crate::pg_wire::Lsn;
 use crate::statefile::LsnGap;
 
-/// The figures of a slot. Fields mean the same as in the public `CaptureSnapshot`.
+/// The figures of a slot. Its positions are LSNs.
 #[derive(Clone, Debug)]
 pub(crate) struct SlotStatus {
     pub slot: Arc<str>,
     pub database: Arc<str>,
+    /// The end of the last transaction whose rows are all acked.
     pub position: u64,
+    /// How many rows of the transaction after `position` are acked.
     pub position_rows: u64,
+    /// The position on disk.
     pub durable_position: u64,
+    /// The end of the last transaction that was read.
     pub received: u64,
+    /// The LSN last confirmed to the server; 0 while no stream is open.
     pub confirmed: u64,
+    /// The end of the server's WAL, as last reported.
     pub upstream_end: u64,
+    /// The bytes of WAL between `position` and `upstream_end`, or 0 if the capture is ahead.
     pub lag_bytes: u64,
+    /// The oldest position that waits for an ack.
     pub oldest_pending: Option<u64>,
+    /// The WAL that the slot retains, as last queried.
     pub wal: Option<Watch>,
     /// The estimated time until the slot may be invalidated.
     pub wal_headroom: Option<Duration>,
     pub stream: StreamCounters,
+    /// Rows whose `payload_column` gave no payload, since this start.
     pub without_payload: u64,
+    /// Values that are sent as text because they do not match their type, since this start.
     pub odd_values: u64,
     pub gaps: Vec<LsnGap>,
     /// Transactions delivered and gaps recorded since the first start.

@@ -1,12 +1,7 @@
 //! Advice before its placeholders are filled in: a cause and a list of remedies.
-//!
-//! The released [`Reason`](super::reason::Reason) and [`Condition`](super::Condition) hold advice
-//! as one constant string. That string is built from a [`Definition`], and is the key by which the
-//! definition is found again, so no code has to take it apart.
 
 use std::fmt;
-
-use super::reason::{DEFINITIONS, VARIANT_DEFINITIONS};
+use std::sync::Arc;
 
 /// The sources that a remedy is offered to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,11 +37,19 @@ impl From<String> for Remedy {
 }
 
 /// The advice that a reason is declared with.
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Definition {
-    /// The string in the reason's field `advice`.
-    pub key: &'static str,
     pub cause: &'static str,
     pub remedies: &'static [(Audience, &'static str)],
+}
+
+/// The advice of a condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConditionAdvice {
+    /// That which the reason is declared with.
+    OfReason(&'static Definition),
+    /// A source has written it for the case at hand, for example with the name of a table.
+    ForCase(Arc<AdviceTemplate>),
 }
 
 /// A cause and its remedies. It displays as one line.
@@ -90,14 +93,26 @@ impl From<String> for AdviceTemplate {
     }
 }
 
-/// The definition of a reason's `advice`. Any other text is a single remedy.
 impl From<&str> for AdviceTemplate {
-    fn from(key: &str) -> AdviceTemplate {
-        let found = DEFINITIONS.iter().chain(VARIANT_DEFINITIONS).find(|it| it.key == key);
-        let Some(Definition { cause, remedies, .. }) = found else { return key.to_owned().into() };
+    fn from(text: &str) -> AdviceTemplate {
+        text.to_owned().into()
+    }
+}
+
+impl From<&Definition> for AdviceTemplate {
+    fn from(Definition { cause, remedies }: &Definition) -> AdviceTemplate {
         let remedies =
             remedies.iter().map(|&(audience, text)| Remedy { audience, text: text.to_owned() });
         AdviceTemplate { cause: (*cause).to_owned(), remedies: remedies.collect() }
+    }
+}
+
+impl From<&ConditionAdvice> for AdviceTemplate {
+    fn from(advice: &ConditionAdvice) -> AdviceTemplate {
+        match advice {
+            ConditionAdvice::OfReason(definition) => (*definition).into(),
+            ConditionAdvice::ForCase(template) => AdviceTemplate::clone(template),
+        }
     }
 }
 
@@ -123,14 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_has_a_definition_and_equal_keys_have_equal_definitions() {
-        let all = || DEFINITIONS.iter().chain(VARIANT_DEFINITIONS);
+    fn no_remedy_names_its_audience_in_its_text() {
         for (name, reason) in NAMED.iter().chain(VARIANTS) {
-            let same: Vec<_> = all().filter(|it| it.key == reason.advice).collect();
-            assert!(
-                same.first().is_some_and(|it| same.iter().all(|of| of.remedies == it.remedies))
-            );
-            assert!(!reason.advice.contains("<if-"), "{name}: write `if Mirror` before the text");
+            let text = AdviceTemplate::from(reason.advice).to_string();
+            assert!(!text.contains("<if-"), "{name}: write `if Mirror` before the text");
         }
     }
 }

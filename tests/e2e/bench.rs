@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::support::{Postgres, eventually, when};
 use serde_json::Value;
 use tempfile::TempDir;
-use tidegate::cli::demo::process::{Process, Signal};
 use tidegate::iggy_wire::{Reply, Request};
+use tidegate::internals::{Process, Signal};
 use tidegate::loopback::{Server, ServerOptions};
 
 /// A directory for temporary files that the server's user may enter.

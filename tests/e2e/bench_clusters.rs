@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidegate::cli::demo::process::{Process, Signal};
+use tidegate::internals::{Process, Signal};
 use tidegate::loopback::{Server, ServerOptions, ServerVersion};
 
 use crate::bench::{number, report, scratch};

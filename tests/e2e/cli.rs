@@ -7,12 +7,11 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 use tidegate::batch::{DeltaPiece, Fingerprint, Gap, Repeat, TopicName};
-use tidegate::cli::statedir::StateDir;
-use tidegate::shard::driver::child::send_signal;
+use tidegate::internals::{StateDir, send_signal};
 use tidegate::statefile::inspect::file_name;
 use tidegate::statefile::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
-    SourceState, UnfinishedState, format,
+    StateFile, UnfinishedState, format,
 };
 
 /// A configuration and its state directory.
@@ -51,9 +50,9 @@ impl Place {
         std::fs::write(self.config(), text.replace(from, to)).unwrap();
     }
 
-    fn save(&self, state: &SourceState) -> PathBuf {
+    fn save(&self, state: &StateFile) -> PathBuf {
         let path = self.state().join(file_name(&state.source, state.shard));
-        std::fs::write(&path, format::encode(state)).unwrap();
+        std::fs::write(&path, state.encode()).unwrap();
         path
     }
 
@@ -136,11 +135,18 @@ fn feed(partition: u32, epoch: u64, sequence: u64, position: u64) -> FeedState {
     }
 }
 
-fn state(shard: u16, generation: u64, feeds: Vec<FeedState>) -> SourceState {
+fn capture_state() -> StateFile {
+    let mut file = state(0, 7, Vec::new());
+    file.captures.push(capture());
+    file
+}
+
+fn state(shard: u16, generation: u64, feeds: Vec<FeedState>) -> StateFile {
     let saved_at = 1_700_000_000_000_000;
     let source = "orders".into();
-    let captures = Vec::new();
-    SourceState { source, shard, generation, saved_at, feeds, captures }
+    let mut file = StateFile::empty(source, shard, generation, saved_at);
+    file.feeds = feeds;
+    file
 }
 
 #[test]
@@ -315,7 +321,7 @@ fn capture() -> CaptureState {
 #[test]
 fn show_prints_captures_with_positions_as_postgres_writes_them() {
     let place = Place::new();
-    place.save(&SourceState { captures: vec![capture()], ..state(0, 7, Vec::new()) });
+    place.save(&capture_state());
     let ran = place.run(&["state", "show"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     for said in [
@@ -337,7 +343,7 @@ fn show_prints_captures_with_positions_as_postgres_writes_them() {
 #[test]
 fn reset_of_a_capture_says_where_the_next_start_begins() {
     let place = Place::new();
-    place.save(&SourceState { captures: vec![capture()], ..state(0, 7, Vec::new()) });
+    place.save(&capture_state());
     let ran = place.run(&["state", "reset", "--source", "orders", "--yes"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.contains("where the replication slot was confirmed"), "{}", ran.out);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::{eventually, when};
 use serde_json::Value;
-use tidegate::cli::demo::process::{Ended, Process, Signal};
+use tidegate::internals::{Ended, Process, Signal};
 
 const LIMIT: Duration = Duration::from_secs(120);
 

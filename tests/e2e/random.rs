@@ -322,7 +322,7 @@ fn entries_of_other_kinds_under_its_key_are_kept() {
     state.source = "load".into();
     state.shard = 0;
     state.feeds = Vec::new();
-    fs::write(rig.state_file(), tidegate::statefile::format::encode(&state)).expect("written");
+    fs::write(rig.state_file(), state.encode()).expect("written");
     let slots = || {
         let shown: Value = serde_json::from_str(&rig.run(&["state", "show", "--json"]).1).unwrap();
         shown["sources"][0]["captures"].clone()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
-use tidegate::shard::driver::child::send_signal;
+use tidegate::internals::send_signal;
 
 use crate::support::stage::{Stage, limit};
 use crate::support::{

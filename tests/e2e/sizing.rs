@@ -66,7 +66,7 @@ fn has_pinned_thread(pid: u32) -> bool {
 #[test]
 fn a_daemon_and_a_gateway_pin_only_if_their_quota_covers_the_allowed_cpus() {
     const PROGRAM: &str = env!("CARGO_BIN_EXE_tidegate");
-    let allowed = tidegate::shard::pin::allowed_cpus().expect("a mask").len();
+    let allowed = tidegate::internals::allowed_cpus().expect("a mask").len();
     if allowed < 2 || !under_quota(1, "true").status().is_ok_and(|status| status.success()) {
         return skipped("a CPU quota", "it needs two CPUs, and user namespaces");
     }

@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 
 use tidegate::config::postgres::{ChannelBinding, TargetSession};
 use tidegate::config::{PostgresHost, RootCert, SslMode};
+use tidegate::internals::{PgConnError, PgEvent, PgLink, PgLinkError, TlsFault};
 use tidegate::pg_wire::replication;
 use tidegate::pg_wire::startup::StartupError;
-use tidegate::shard::driver::pg::link::{PgLink, PgLinkError};
-use tidegate::shard::event::{PgConnError, PgEvent, TlsFault};
 
 use crate::support::pg_client::{
     Client, LONG, on_both, plan, plan_to, plan_to_socket, resolver, shared_server, with,
@@ -150,7 +149,7 @@ fn statements_are_answered_in_order_and_errors_leave_the_connection_up() {
 fn a_link_asks_and_answers_and_ends_a_question_that_takes_too_long() {
     on_both(async || {
         let plan = Arc::new(plan(shared_server()));
-        let mut link = PgLink::connect(plan, false, resolver()).await.expect("a link");
+        let mut link = PgLink::open(plan, false, resolver()).await.expect("a link");
         assert_eq!(link.server().parameters["TimeZone"], "UTC");
         let rows = link.query("SELECT 1 + 1").await.expect("an answer");
         assert_eq!(rows[0].rows, [[Some("2".to_owned())]]);

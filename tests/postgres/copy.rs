@@ -5,11 +5,11 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use tidegate::config::{RootCert, SslMode};
-use tidegate::ingest::postgres_cdc::setup::{Session, Setup, SetupOptions, Step};
-use tidegate::pg_wire::Lsn;
-use tidegate::pg_wire::replication;
-use tidegate::shard::driver::runtime::IoDriver;
-use tidegate::shard::event::{PgCommand, PgConnError, PgEvent};
+use tidegate::internals::Level;
+use tidegate::internals::{
+    IoDriver, PgCommand, PgConnError, PgEvent, Session, Setup, SetupSettings, Step,
+};
+use tidegate::pg_wire::{Lsn, replication};
 
 use crate::support::pg_client::{
     Client, Seen, on, on_both, plan, plan_to, plan_to_socket, publish, shared_server, with,
@@ -433,7 +433,8 @@ fn a_slot_that_waits_too_long_for_a_transaction_is_given_up_and_gone() {
     on(IoDriver::Epoll, async || {
         let query = Client::up(plan(&pg), false).await;
         let stream = Client::up(plan(&pg), true).await;
-        let mut setup = Setup::new(SetupOptions { create_looks: 1, ..SetupOptions::new("s", "p") });
+        let mut setup =
+            Setup::new(SetupSettings { create_looks: 1, ..SetupSettings::new("s", "p") });
         let mut step = setup.begin();
         while let Step::Ask(ask) = &step {
             step = match (ask.on, ask.within) {
@@ -449,7 +450,10 @@ fn a_slot_that_waits_too_long_for_a_transaction_is_given_up_and_gone() {
             };
         }
         let Step::Refused(refusal) = step else { panic!("{step:?}") };
-        assert!(refusal.is_transient() && refusal.code() == "slot_creation_blocked", "{refusal}");
+        assert!(
+            refusal.level == Level::Wait && refusal.code == "slot_creation_blocked",
+            "{refusal}"
+        );
         eventually(LONG, "the half-made slot to go", || when(slots() == "0"));
     });
 }

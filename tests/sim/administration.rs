@@ -14,7 +14,8 @@ use crate::batch::TopicName;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
+use crate::sim::story::advice_of;
 use crate::status::losses::LossKind;
 use crate::status::{Status, reason};
 
@@ -246,7 +247,7 @@ impl Standby {
         }
     }
 
-    fn feed(&self, (name, partition): Place) -> Option<FeedSnapshot> {
+    fn feed(&self, (name, partition): Place) -> Option<FeedReport> {
         self.sim
             .feeds()
             .into_iter()
@@ -270,7 +271,8 @@ impl Standby {
 
     fn check(&mut self) {
         self.settle();
-        let advice = Vec::from_iter(self.sim.feeds().into_iter().map(|it| it.condition.advice));
+        let advice =
+            Vec::from_iter(self.sim.feeds().into_iter().map(|it| advice_of(&it.condition)));
         assert!(advice.iter().all(|it| !it.contains("\"restart\"")), "{advice:?}");
         if advice.iter().any(|it| it.contains("\"follow\"")) {
             self.sim.restart_with(Policy::Follow);

@@ -6,7 +6,8 @@ mod oracle;
 mod policy;
 
 use crate::loopback::Crash;
-use crate::shard::snapshot::CaptureSnapshot;
+use crate::shard::snapshot::RoutedReport;
+use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
 
 use self::operator::Operator;
@@ -167,18 +168,18 @@ impl Captures {
             let last = expected.last_end();
             found.condition.status == Status::Running
                 && found.pending_batches == 0
-                && found.durable_position >= last
+                && slot(found).durable_position >= last
         };
         self.all.iter().all(is_done)
     }
 
     /// Describes each capture in one line.
     pub fn describe(&self, world: &World, daemon: &Daemon) -> String {
-        let line = |shown: CaptureSnapshot| {
+        let line = |shown: RoutedReport| {
             let capture = self.all.iter().find(|capture| *capture.policy.slot == *shown.source);
             let wanted = capture.map_or(0, |capture| capture.expected.last_end());
+            let position = slot(&shown).durable_position;
             let source = shown.source;
-            let position = shown.durable_position;
             let pending = shown.pending_batches;
             let Condition { status, reason, detail, .. } = shown.condition;
             format!(
@@ -200,13 +201,18 @@ impl Captures {
     }
 }
 
-fn shown(world: &World, daemon: &Daemon) -> Vec<CaptureSnapshot> {
+fn shown(world: &World, daemon: &Daemon) -> Vec<RoutedReport> {
     let clock = world.agenda.clock();
-    daemon.shards.iter().flat_map(|shard| shard.pipeline.captures(clock)).collect()
+    let routed = daemon.shards.iter().flat_map(|shard| shard.pipeline.routed_reports(clock));
+    routed.filter(|report| report.status.slot.is_some()).collect()
+}
+
+fn slot(capture: &RoutedReport) -> &SlotStatus {
+    capture.status.slot.as_ref().expect("a capture")
 }
 
 /// A breaker may open only for its own destination's failures.
-fn breakers(world: &World, shown: &CaptureSnapshot) {
+fn breakers(world: &World, shown: &RoutedReport) {
     for destination in shown.destinations.iter().filter(|destination| destination.trips > 0) {
         let is_blamed = world.blame.is_blamed(&destination.topic);
         assert!(is_blamed, "a breaker opened without a failure of its own: {destination:?}");

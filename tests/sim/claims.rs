@@ -7,7 +7,7 @@ use crate::batch::TopicName;
 use crate::control::backlog::Backlogs;
 use crate::shard::cluster::view::Quorum;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
+use crate::shard::snapshot::{ShardFigures, ShardReport};
 use crate::time::Now;
 
 use crate::sim::agenda::EPOCH;
@@ -74,9 +74,9 @@ impl Claims {
         }
     }
 
-    fn add_claims(&mut self, now: Now, mut status: ShardStatus, claims: &mut Vec<Claim>) {
+    fn add_claims(&mut self, now: Now, mut status: ShardReport, claims: &mut Vec<Claim>) {
         self.backlogs.handle_status(now, SOURCE, &mut status);
-        for (feed, (_, loss)) in status.shard.feeds.iter().zip(&status.losses) {
+        for (feed, (_, loss)) in status.feeds.iter().zip(&status.losses) {
             let claim = |what, offset, time| Claim {
                 what,
                 topic: feed.upstream.clone(),
@@ -113,25 +113,11 @@ impl Claim {
 }
 
 /// The parts of a shard's report from which the figures follow.
-fn status_of(now: Now, shard: u16, pipeline: &Pipeline) -> ShardStatus {
-    let snapshot = ShardSnapshot {
-        shard,
-        taken_at: now.wall.0,
-        loop_turns: 0,
-        loop_max_us: 0,
-        io_driver: "none",
-        cpu: None,
-        buffered: 0,
-        buffer_limit: 0,
-        saves: 0,
-        save_failures: 0,
-        feeds: pipeline.snapshot(now),
-        captures: Vec::new(),
-    };
-    ShardStatus {
+fn status_of(now: Now, shard: u16, pipeline: &Pipeline) -> ShardReport {
+    ShardReport {
+        figures: ShardFigures { shard, taken_at: now.wall.0, ..ShardFigures::default() },
+        feeds: pipeline.feed_reports(now),
         lag_times: pipeline.lag_times(now),
-        ends_seen_at: pipeline.ends_seen_at(),
-        copy_verdicts: pipeline.copy_verdicts(),
-        ..ShardStatus::new(snapshot)
+        ..ShardReport::default()
     }
 }

@@ -22,9 +22,9 @@ use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::{SourceState, StateFiles};
+use crate::statefile::{StateFile, StateFiles};
 use crate::status::losses::LedgerChange;
 use crate::time::{Millis, Now};
 
@@ -59,7 +59,7 @@ struct Source {
     options: Arc<MirrorOptions>,
     first_topic: usize,
     /// Files of feeds that moved, to be written before anything else.
-    moved: Vec<SourceState>,
+    moved: Vec<StateFile>,
     saved: SavedSource,
     saved_acks: Option<SavedAcks>,
     machine: Option<Provisioner>,
@@ -110,7 +110,7 @@ impl Source {
         world: &mut World,
         asked: Asked,
         answer: Result<Answer, CallError>,
-        feeds: &impl Fn() -> Vec<FeedSnapshot>,
+        feeds: &impl Fn() -> Vec<FeedReport>,
     ) {
         if let Err(trouble) = &answer {
             world.story.tell(|| format!("the control thread's {:?}: {trouble:?}", asked.call()));
@@ -228,7 +228,7 @@ impl Control {
         }
         if let Some(state) = source.moved.first() {
             let file = (state.source.clone(), state.shard, state.generation);
-            let image = SavedAcks::encode_file(source.saved_acks.as_ref(), state);
+            let image = SavedAcks::file(source.saved_acks.as_ref(), state.clone()).encode();
             return world.disk.save(&mut world.agenda, Owner::Control(index), file, image);
         }
         for (shard, entries) in &source.saved.carried {
@@ -241,7 +241,7 @@ impl Control {
         let seed = world.rng.u64(..);
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
         let plan = (source.plan.clone(), &*source.options);
-        let mut machine = Provisioner::with_checks(now, plan, &source.saved.feeds, &file, seed);
+        let mut machine = Provisioner::new(now, plan, &source.saved.feeds, &file, seed);
         let known = &source.saved.feeds;
         machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
@@ -333,23 +333,14 @@ impl Control {
     /// A snapshot of a shard.
     pub fn handle_feeds(&mut self, world: &mut World, shard: &Pipeline) {
         let now = world.agenda.clock();
-        let feeds = shard.snapshot(now);
-        let causes = shard.feeds.stop_causes();
-        let verdicts = shard.copy_verdicts();
-        let maps = shard.feeds.offset_maps();
+        let feeds = shard.feed_reports(now);
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
             let listing_due = machine.listing_due();
             for feed in feeds.iter().filter(|feed| feed.source == source.plan.key) {
-                machine.records().handle_feed(feed, &causes);
+                machine.records().handle_feed(feed);
                 if let Some(topic) = source.feeds.topic_of(feed.id) {
-                    machine.handle_feed(
-                        now,
-                        topic,
-                        feed,
-                        verdicts.get(&feed.id),
-                        maps.get(&feed.id),
-                    );
+                    machine.handle_feed(now, topic, feed);
                 }
             }
             let has_news = machine.has_events() || machine.listing_due() < listing_due;
@@ -422,7 +413,7 @@ impl Control {
         world: &mut World,
         wires: &mut Wires,
         (index, event): (usize, Input),
-        feeds: impl Fn() -> Vec<FeedSnapshot>,
+        feeds: impl Fn() -> Vec<FeedReport>,
     ) {
         let source = &mut self.sources[index];
         match event {

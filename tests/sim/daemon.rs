@@ -13,8 +13,9 @@ use crate::shard::cluster::view::ClusterView;
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::event::{Failure, Input, Output, PgCommand};
 use crate::shard::mailbox::ShardMessage;
+use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 
 use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::control::{Control, tell};
@@ -71,9 +72,10 @@ impl Daemon {
         let shard = |number| {
             let seed = world.rng.u64(..);
             let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
-            let config = PipelineConfig { shard: number, buffer_limit, seed };
+            let pacing = Pacing::SharedBy(shards);
+            let config = PipelineConfig { shard: number, buffer_limit, seed, pacing };
             Shard {
-                pipeline: Pipeline::with_pacing(config, shards),
+                pipeline: Pipeline::new(config),
                 has_turned: false,
                 memory: Memory::default(),
                 queue: EventQueue::default(),
@@ -147,7 +149,7 @@ impl Daemon {
             Due::News(Owner::Control(source), event) => {
                 let shards = &self.shards;
                 let clock = world.agenda.clock();
-                let feeds = || shards.iter().flat_map(|s| s.pipeline.snapshot(clock)).collect();
+                let feeds = || shards.iter().flat_map(|s| s.pipeline.feed_reports(clock)).collect();
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
             Due::News(Owner::Offsets, event) => self.offset_events.push(event),
@@ -245,9 +247,9 @@ impl Daemon {
     }
 
     /// Every mirror feed that runs.
-    pub fn feeds(&self, world: &World) -> Vec<FeedSnapshot> {
+    pub fn feeds(&self, world: &World) -> Vec<FeedReport> {
         let clock = world.agenda.clock();
-        self.shards.iter().flat_map(|shard| shard.pipeline.snapshot(clock)).collect()
+        self.shards.iter().flat_map(|shard| shard.pipeline.feed_reports(clock)).collect()
     }
 
     fn perform(&mut self, world: &mut World, number: u16, output: Output) {
@@ -297,11 +299,6 @@ impl Daemon {
                     Some(Again::Routed(source)) => shard.add_routed(source),
                     None => {}
                 }
-            }
-            Output::PgConnect { conn, login, replication } => {
-                let command =
-                    PgCommand::Connect { plan: Arc::new(login.plan.clone()), replication };
-                self.execute(world, number, Output::Pg { conn, command });
             }
             other => self.execute(world, number, other),
         }
@@ -390,7 +387,7 @@ impl Daemon {
 impl Shard {
     /// The existing topics that routed sources send to.
     fn routed_topics(&self, world: &World) -> Vec<TopicName> {
-        let feeds = self.pipeline.routed_status_reports(world.agenda.clock());
+        let feeds = self.pipeline.routed_reports(world.agenda.clock());
         let all = feeds.iter().flat_map(|feed| &feed.destinations);
         all.filter(|it| it.partitions.is_some()).map(|it| it.topic.clone()).collect()
     }

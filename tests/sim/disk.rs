@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::event::Input;
-use crate::statefile::format::{LATEST_VERSION, decode_up_to_version};
+use crate::statefile::format::{LATEST_VERSION, decode};
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
 use crate::statefile::store::{Op, Save};
-use crate::statefile::{CaptureState, FeedState, OpaqueState, SourceState, StateFile, StateFiles};
+use crate::statefile::{CaptureState, FeedState, OpaqueState, StateFile, StateFiles};
 
 pub use crate::statefile::model_disk::Fault;
 
@@ -51,12 +51,10 @@ pub struct Disk {
     /// Every save fails with this while it lasts.
     pub full: bool,
     /// The states that were reported as durable, by file.
-    promised: BTreeMap<(SourceKey, u16), SourceState>,
-    /// The opaque entries of those files.
-    checkpoints: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
+    promised: BTreeMap<(SourceKey, u16), StateFile>,
     /// The states that the daemon knows to be on disk: those reported as durable, or found at its
     /// start.
-    known: BTreeMap<(SourceKey, u16), SourceState>,
+    known: BTreeMap<(SourceKey, u16), StateFile>,
 }
 
 impl Disk {
@@ -69,7 +67,6 @@ impl Disk {
             pace: 1,
             full: false,
             promised: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
             known: BTreeMap::new(),
         }
     }
@@ -119,10 +116,8 @@ impl Disk {
         let Saving { owner, source, shard, generation, save } =
             self.saving.remove(&id).expect("it was seen");
         if result.is_ok() {
-            let file = decode_up_to_version(LATEST_VERSION, save.image(), "its image");
-            let StateFile { state, opaque_entries: opaque, .. } =
-                file.expect("a file that is read");
-            self.checkpoints.insert((source.clone(), shard), opaque);
+            let file = decode(save.image(), "its image");
+            let state = file.expect("a file that is read");
             assert_eq!(state.generation, generation);
             self.known.insert((source.clone(), shard), state.clone());
             let before = self.promised.insert((source.clone(), shard), state);
@@ -201,8 +196,6 @@ impl Disk {
                 && is_wanted(source, *shard)
             {
                 self.promised.insert((source.clone(), *shard), state.clone());
-                let opaque = found.opaque(source, *shard).to_vec();
-                self.checkpoints.insert((source.clone(), *shard), opaque);
             }
         }
         found
@@ -217,8 +210,8 @@ impl Disk {
 
     /// The newest durable checkpoint of a source.
     pub fn checkpoint(&self, source: &str) -> Option<&OpaqueState> {
-        let files = self.checkpoints.iter().filter(|((key, _), _)| **key == *source);
-        let entries = files.flat_map(|(_, entries)| entries);
+        let files = self.promised.iter().filter(|((key, _), _)| **key == *source);
+        let entries = files.flat_map(|(_, file)| &file.opaque_entries);
         let entries = entries.filter(|entry| entry.checkpoint.is_of_source());
         entries.max_by_key(|entry| (entry.delivery.epoch, entry.delivery.sequence))
     }
@@ -237,7 +230,7 @@ impl Disk {
             let path = Path::new(DIR).join(file_name(source, *shard));
             let bytes = self.files.read(&path).unwrap_or_default();
             let name = path.display().to_string();
-            let state = decode_up_to_version(LATEST_VERSION, bytes, &name).map(|file| file.state);
+            let state = decode(bytes, &name);
             let found = state.as_ref().map(|state| state.generation);
             assert!(
                 found.is_ok_and(|found| found >= *generation),
@@ -270,12 +263,11 @@ impl Disk {
     pub fn restore_backup(&mut self, Backup(files): Backup) {
         self.files = files;
         self.promised.clear();
-        self.checkpoints.clear();
     }
 
     /// Replaces a state file, as a command does while no daemon runs.
     pub fn replace(&mut self, file: &StateFile) {
-        let path = Path::new(DIR).join(file_name(&file.state.source, file.state.shard));
+        let path = Path::new(DIR).join(file_name(&file.source, file.shard));
         self.files.put(&path, &file.encode());
     }
 

@@ -11,7 +11,7 @@ use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::loopback::ServerVersion;
 use crate::sabotage::{self, IN_UNIT_TEST, Sabotage, UnitSabotage};
-use crate::shard::snapshot::{CopyVerdict, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedReport};
 use crate::status::losses::LossKind;
 use crate::status::{Status, reason};
 
@@ -185,7 +185,7 @@ impl Trial {
         }
     }
 
-    fn feed(&self) -> Option<FeedSnapshot> {
+    fn feed(&self) -> Option<FeedReport> {
         self.sim.feeds().into_iter().find(|it| *it.upstream.topic == *NAME && it.partition == 0)
     }
 
@@ -264,9 +264,8 @@ impl Trial {
             return;
         };
         let now = self.sim.world.agenda.clock();
-        let shards = &self.sim.daemon.as_ref().expect("it runs").shards;
-        let verdict = shards.iter().find_map(|it| it.pipeline.copy_verdicts().remove(&feed.id));
-        let seen_at = shards.iter().find_map(|it| it.pipeline.ends_seen_at().remove(&feed.id));
+        let verdict = feed.copy_verdict;
+        let seen_at = feed.end_seen_at;
         let life = self.life();
         let is_other_log = copied < feed.position;
         life.has_had_equal_size |=

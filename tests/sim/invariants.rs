@@ -4,7 +4,7 @@
 use crate::batch::{OffsetMap, SourceKey, TopicName};
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::status::Status;
 
 use crate::sim::daemon::{Daemon, Shard};
@@ -28,7 +28,7 @@ pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
             continue;
         }
         buffers(shard);
-        for feed in shard.pipeline.snapshot(world.agenda.clock()) {
+        for feed in shard.pipeline.feed_reports(world.agenda.clock()) {
             positions(world, number, &feed);
             stops(topics, lines, &feed);
         }
@@ -48,7 +48,7 @@ fn buffers(shard: &Shard) {
 }
 
 /// I1: durable ≤ watermark, and what is called durable is on disk.
-fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
+fn positions(world: &World, shard: u16, feed: &FeedReport) {
     let durable = feed.durable_position;
     let position = feed.position;
     let entry = world.disk.entry(&feed.source, shard, &feed.upstream, feed.partition);
@@ -61,7 +61,7 @@ fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
 }
 
 /// A feed may stop permanently only for a reason that a fault justifies.
-fn stops(topics: &[Topic], lines: &[Line], feed: &FeedSnapshot) {
+fn stops(topics: &[Topic], lines: &[Line], feed: &FeedReport) {
     if feed.condition.status != Status::Error {
         return;
     }
@@ -116,8 +116,7 @@ pub fn check_send(
 /// The accounted bytes beyond what outstanding requests may return and what captures keep for
 /// reuse.
 pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
-    let reads =
-        shard.pipeline.routed_status_reports(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
+    let reads = shard.pipeline.routed_reports(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
     shard.pipeline.buffered().0.saturating_sub(shard.memory.bytes() + reads)
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::iggy_wire::Request;
 use crate::loopback::Crash;
 use crate::loopback::log::Log;
-use crate::shard::snapshot::RoutedSnapshot;
+use crate::shard::snapshot::RoutedReport;
 use crate::status::{Status, reason};
 
 use crate::sim::run::Sim;
@@ -111,10 +111,10 @@ impl Sim {
         copies.into_iter().eq(self.lines.iter().flat_map(written))
     }
 
-    fn routed(&self) -> RoutedSnapshot {
+    fn routed(&self) -> RoutedReport {
         let shards = &self.daemon.as_ref().expect("it runs").shards;
         let now = self.world.agenda.clock();
-        shards.iter().flat_map(|it| it.pipeline.routed_status_reports(now)).next().expect("a feed")
+        shards.iter().flat_map(|it| it.pipeline.routed_reports(now)).next().expect("a feed")
     }
 }
 

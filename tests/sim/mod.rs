@@ -54,9 +54,6 @@ mod wire;
 mod workload;
 mod world;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Seeds that once found a bug. A change in how scenarios are drawn changes what a seed does, so
 /// unit tests preserve the original cases as far as possible.
 const REGRESSIONS: [u64; 19] = [

@@ -97,7 +97,11 @@ impl Sim {
             let now = sim.world.agenda.clock();
             sim.daemon.iter().flat_map(|daemon| &daemon.shards).all(|shard| {
                 let times = shard.pipeline.lag_times(now);
-                shard.pipeline.snapshot(now).iter().all(|it| times.of(&it.source) >= Some(since))
+                shard
+                    .pipeline
+                    .feed_reports(now)
+                    .iter()
+                    .all(|it| times.of(&it.source) >= Some(since))
             })
         };
         while !is_renewed(self) && !has_stopped(self) {

@@ -16,7 +16,7 @@ use crate::control::offsets::{Copies, OffsetSyncRounds, Rules, SyncScope};
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::time::Now;
 
 use crate::sim::agenda::Owner;
@@ -100,9 +100,8 @@ impl Task {
             // Topics and partitions come and go.
             shared.copies.take();
             for shard in &daemon.shards {
-                let mut maps = shard.pipeline.feeds.offset_maps();
-                for feed in shard.pipeline.snapshot(now) {
-                    shared.copies.borrow_mut().handle_feed(&feed, maps.remove(&feed.id));
+                for feed in shard.pipeline.feed_reports(now) {
+                    shared.copies.borrow_mut().handle_feed(&feed);
                 }
             }
         }
@@ -302,12 +301,12 @@ impl Consumers {
         &self,
         world: &mut World,
         (topics, lines): (&[Topic], &[Line]),
-        feeds: &[FeedSnapshot],
+        feeds: &[FeedReport],
     ) -> Option<String> {
         lines.iter().zip(&self.processed).find_map(|(line, processed)| {
             let name = &topics[line.topic].name;
             let names = names(topics, line, MOVED);
-            let is_it = |it: &&FeedSnapshot| it.upstream == *name && it.partition == line.partition;
+            let is_it = |it: &&FeedReport| it.upstream == *name && it.partition == line.partition;
             let feed = feeds.iter().find(is_it)?;
             if oracle::is_beyond_help(feed)
                 || world.shared.contains(&(name.clone(), line.partition))

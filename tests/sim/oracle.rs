@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::batch::Gap;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 use crate::status::{Status, reason};
 
 use crate::sim::policies::{has_dead_letter, is_bad};
@@ -19,7 +19,7 @@ pub fn is_at_rest(
     world: &mut World,
     topics: &[Topic],
     lines: &[Line],
-    feeds: &[FeedSnapshot],
+    feeds: &[FeedReport],
 ) -> bool {
     lines.iter().all(|line| {
         let name = &topics[line.topic].name;
@@ -39,22 +39,22 @@ pub fn is_at_rest(
 }
 
 /// Both sides were changed by others: an operator has to say what is to be there.
-pub fn is_beyond_help(feed: &FeedSnapshot) -> bool {
+pub fn is_beyond_help(feed: &FeedReport) -> bool {
     feed.condition.reason == reason::DIVERGED.code
 }
 
 /// Whether the feed stopped with advice that names a setting.
-pub fn can_be_helped(feed: &FeedSnapshot) -> bool {
+pub fn can_be_helped(feed: &FeedReport) -> bool {
     feed.condition.status == Status::Error && !is_beyond_help(feed)
 }
 
-fn find<'a>(feeds: &'a [FeedSnapshot], topics: &[Topic], line: &Line) -> Option<&'a FeedSnapshot> {
+fn find<'a>(feeds: &'a [FeedReport], topics: &[Topic], line: &Line) -> Option<&'a FeedReport> {
     let name = &topics[line.topic].name;
     feeds.iter().find(|feed| feed.upstream == *name && feed.partition == line.partition)
 }
 
 /// Judges one partition at rest.
-pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnapshot]) {
+pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedReport]) {
     let name = &topics[line.topic].name;
     let place = (&*name.stream, &*name.topic);
     let [up, down] = [EAST, WEST].map(|side| {

@@ -55,10 +55,8 @@ impl Generator {
     }
 
     pub fn is_at_rest(&self, world: &World, daemon: &Daemon) -> bool {
-        let feeds = daemon
-            .shards
-            .iter()
-            .flat_map(|it| it.pipeline.routed_status_reports(world.agenda.clock()));
+        let feeds =
+            daemon.shards.iter().flat_map(|it| it.pipeline.routed_reports(world.agenda.clock()));
         let mut feeds = feeds.filter(|feed| *feed.source == *KEY);
         let done = self.max_count.to_string();
         feeds.any(|feed| feed.status.position == done && feed.pending_batches == 0)

@@ -126,8 +126,8 @@ impl Remover {
     /// What adds the feed again, once it is gone.
     pub fn released(&mut self, id: FeedId, shard: &Pipeline, now: Now) -> Option<Again> {
         assert_eq!(self.leaving.take(), Some(id));
-        assert!(shard.snapshot(now).iter().all(|feed| feed.id != id));
-        assert!(shard.routed_status_reports(now).iter().all(|feed| feed.id != id));
+        assert!(shard.feed_reports(now).iter().all(|feed| feed.id != id));
+        assert!(shard.routed_reports(now).iter().all(|feed| feed.id != id));
         let [feeds, captures] = REMOVED.get()?;
         if let Some(spec) = self.feeds.extract_if(.., |spec| spec.id == id).next() {
             REMOVED.set(Some([feeds + 1, captures]));

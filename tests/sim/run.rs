@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::batch::SourceKey;
 use crate::config::Config;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::FeedReport;
 
 use crate::sim::agenda::Due;
 use crate::sim::births::Births;
@@ -13,21 +13,17 @@ use crate::sim::claims::Claims;
 use crate::sim::coverage::{Coverage, Met, Reach, State};
 use crate::sim::crash::skips_offsets;
 use crate::sim::daemon::{Daemon, Shard};
-use crate::sim::exactly_once;
 use crate::sim::faults::{self, Fault};
 use crate::sim::file::{self, Logs};
-use crate::sim::invariants;
 use crate::sim::nodes::has_node_faults;
 use crate::sim::offsets::{Consumers, Task};
-use crate::sim::oracle;
 use crate::sim::policies::Policies;
-use crate::sim::poll;
 use crate::sim::random::Generator;
 use crate::sim::scenario::{Policy, Scenario, Topic, is_far};
 use crate::sim::shadow::{Line, lines};
 use crate::sim::webhooks::Senders;
-use crate::sim::workload;
 use crate::sim::world::World;
+use crate::sim::{exactly_once, invariants, oracle, poll, workload};
 
 /// The turns of the daemon's shards before all faults are cleared.
 const TURNS: std::ops::Range<u64> = 1500..3000;
@@ -283,12 +279,12 @@ impl Sim {
         let clock = self.world.agenda.clock();
         let mut met = Vec::new();
         for (shard, Shard { pipeline, .. }) in (0..).zip(&self.daemon.as_ref()?.shards) {
-            for feed in pipeline.snapshot(clock) {
+            for feed in pipeline.feed_reports(clock) {
                 let state = State::of(&feed.condition, feed.lag_messages > 0);
                 let partition = Some((feed.upstream, feed.partition));
                 met.push(Met { source: feed.source, shard, partition, state });
             }
-            for feed in pipeline.routed_status_reports(clock) {
+            for feed in pipeline.routed_reports(clock) {
                 let lags = feed.status.slot.is_some_and(|slot| slot.lag_bytes > 0);
                 let state = State::of(&feed.condition, feed.pending_batches > 0 || lags);
                 met.push(Met { source: feed.source, shard, partition: None, state });
@@ -442,8 +438,8 @@ impl Sim {
     }
 
     /// A feed had stopped before its destination was lost, so only the topic's finding says that.
-    fn has_unheard_loss(&self, feeds: &[FeedSnapshot], since: u64) -> bool {
-        let is_lost = |feed: &FeedSnapshot| self.world.replaced.contains_key(&feed.downstream);
+    fn has_unheard_loss(&self, feeds: &[FeedReport], since: u64) -> bool {
+        let is_lost = |feed: &FeedReport| self.world.replaced.contains_key(&feed.downstream);
         self.world.agenda.now() > since + PATIENCE / 10
             && feeds.iter().any(|feed| oracle::is_beyond_help(feed) && is_lost(feed))
     }
@@ -477,7 +473,7 @@ impl Sim {
         self.start();
     }
 
-    pub fn feeds(&self) -> Vec<FeedSnapshot> {
+    pub fn feeds(&self) -> Vec<FeedReport> {
         self.daemon.as_ref().map(|daemon| daemon.feeds(&self.world)).unwrap_or_default()
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::status::Condition;
+use crate::status::template::AdviceTemplate;
 
 use crate::sim::daemon::Daemon;
 
@@ -39,12 +40,12 @@ impl Story {
             format!("{status:?} {reason} {detail}")
         };
         for (number, shard) in daemon.shards.iter().enumerate() {
-            let feeds = shard.pipeline.snapshot(clock).into_iter().map(|feed| {
+            let feeds = shard.pipeline.feed_reports(clock).into_iter().map(|feed| {
                 let place = format!("to {}, delta {}", feed.position, feed.delta);
                 (format!("{}/{}", feed.upstream, feed.partition), feed.condition, place)
             });
-            let captures = shard.pipeline.captures(clock).into_iter().map(|capture| {
-                let place = format!("to {:x}", capture.position);
+            let captures = shard.pipeline.routed_reports(clock).into_iter().map(|capture| {
+                let place = format!("to {}", capture.status.position);
                 (capture.source.to_string(), capture.condition, place)
             });
             for (name, condition, place) in feeds.chain(captures).collect::<Vec<_>>() {
@@ -56,4 +57,9 @@ impl Story {
             }
         }
     }
+}
+
+/// The advice of a condition as one line, with its placeholders.
+pub fn advice_of(condition: &Condition) -> String {
+    AdviceTemplate::from(&condition.advice).to_string()
 }

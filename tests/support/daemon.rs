@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 use tidegate::batch::TopicName;
-use tidegate::cli::demo::process::{Ended, Process, Signal};
+use tidegate::internals::{Ended, Process, Signal};
 
 use super::cluster::Pair;
 use super::{Gateway, Port, eventually, soak};

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 
 use super::{Authority, Port, eventually, require_program, when};
 

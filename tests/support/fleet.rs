@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 
 use super::etcd::Etcd;
 use super::{Daemon, Home, Proxy};

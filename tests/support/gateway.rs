@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 
 use super::daemon::{PROGRAM, http};
 use super::{Port, eventually, when};

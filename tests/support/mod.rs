@@ -39,8 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tidegate::batch::TopicName;
-pub use tidegate::cli::demo::compare::{Report, Seen, compare as compare_logs};
-pub use tidegate::cli::demo::workload::Workload;
+pub use tidegate::internals::{Report, Seen, Workload, compare as compare_logs};
 
 pub use advice::Advice;
 pub use certs::{Authority, Leaf};

@@ -9,10 +9,7 @@ use tidegate::config::{ClusterPlan, Credentials, Settle};
 use tidegate::iggy_wire::decode::outcome;
 use tidegate::iggy_wire::frame::{HEADER_LEN, OP_LOGOUT, OP_REGISTER, RequestHeader, ServerHeader};
 use tidegate::iggy_wire::{Reply, Request, ServerError};
-use tidegate::shard::driver::link::Link;
-use tidegate::shard::driver::resolve::{Resolver, ResolverThread};
-use tidegate::shard::driver::runtime::{IoDriver, Runtimes};
-use tidegate::shard::event::{Failure, RequestError};
+use tidegate::internals::{CallError, Failure, IoDriver, Link, Resolver, ResolverThread, Runtimes};
 
 use super::client::PATIENCE;
 
@@ -34,11 +31,11 @@ pub fn ask(address: &str, request: &Request) -> io::Result<Result<Reply, ServerE
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async {
         let mut link = Link::new(Arc::new(plan), Resolver::new(ResolverThread::start()?)?);
-        let answer = link.ask_within(request, u32::MAX).await;
+        let answer = link.request_within(request, u32::MAX).await;
         link.close().await;
         match answer {
             Ok(reply) => Ok(Ok(reply)),
-            Err(RequestError::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
+            Err(CallError::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
             Err(other) => Err(io::Error::other(format!("{request:?}: {other:?}"))),
         }
     })

@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidegate::config::PostgresPlan;
+use tidegate::internals::{
+    EventQueue, Input, IoDriver, PgConn, PgConnError, PgConnId, PgConnSpec, PgEvent, Resolver,
+    ResolverThread, Runtimes,
+};
 use tidegate::pg_wire::frame::Messages;
 use tidegate::pg_wire::query::Rows;
 use tidegate::pg_wire::replication::{self, Replication};
 use tidegate::pg_wire::startup::ServerInfo;
 use tidegate::pg_wire::{Lsn, ServerError};
-use tidegate::shard::driver::pg::conn::{PgConn, PgDial};
-use tidegate::shard::driver::queue::EventQueue;
-use tidegate::shard::driver::resolve::{Resolver, ResolverThread};
-use tidegate::shard::driver::runtime::{IoDriver, Runtimes};
-use tidegate::shard::event::{Event, PgConnError, PgConnId, PgEvent};
 
 use super::Postgres;
 
@@ -52,14 +51,14 @@ pub struct Client {
 impl Client {
     pub fn open(plan: PostgresPlan, replication: bool) -> Client {
         let events = Rc::new(EventQueue::default());
-        let dial = PgDial {
+        let dial = PgConnSpec {
             conn: PgConnId(3),
-            plan: Arc::new(plan),
+            login: Arc::new(plan),
             replication,
             events: events.clone(),
             resolver: resolver(),
         };
-        Client { conn: PgConn::open(dial), events }
+        Client { conn: PgConn::dial(dial), events }
     }
 
     pub async fn up(plan: PostgresPlan, replication: bool) -> Client {
@@ -76,17 +75,17 @@ impl Client {
     }
 
     pub async fn next(&self) -> PgEvent {
-        let event = monoio::time::timeout(LONG, self.events.next()).await;
+        let event = monoio::time::timeout(LONG, self.events.next_input()).await;
         match event.expect("an event in time") {
-            Event::Pg { conn: PgConnId(3), event } => event,
+            Input::Pg { conn: PgConnId(3), event } => event,
             other => panic!("not ours: {other:?}"),
         }
     }
 
     /// What has happened so far, without waiting.
-    pub fn drain(&self) -> Vec<Event> {
+    pub fn drain(&self) -> Vec<Input> {
         let mut events = Vec::new();
-        self.events.take_into(&mut events, usize::MAX);
+        self.events.take_inputs(&mut events);
         events
     }
 

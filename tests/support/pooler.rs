@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidegate::cli::bench::postgres::guard;
+use tidegate::internals::guard;
 
 use super::{Port, Postgres, eventually, skipped, when};
 

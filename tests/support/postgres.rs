@@ -23,10 +23,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidegate::cli::bench::postgres::{
-    INSTALLED, Owner, command_as, give, guard, is_ready, newest_installed, reachable, words,
+use tidegate::internals::{
+    INSTALLED, Owner, command_as, give, guard, is_ready, newest_installed, reachable, send_signal,
+    words,
 };
-use tidegate::shard::driver::child::send_signal;
 
 use super::{Port, certs::Authority, eventually, skip_test, skipped, when};
 

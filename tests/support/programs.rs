@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::Command;
 
-use tidegate::shard::driver::limits::raise_open_files;
+use tidegate::internals::raise_open_files;
 
 use super::skipped;
 

@@ -94,7 +94,7 @@ impl<'v> RuntimeConnector<'v> {
 
     /// Messages that were dropped for lack of a destination.
     pub fn filtered(&self) -> u64 {
-        self.source.routed.as_ref().map_or(0, |it| it.snapshot.outlet.rejected.unmatched_drop)
+        self.source.routed.as_ref().map_or(0, |it| it.report.outlet.rejected.unmatched_drop)
     }
 
     /// A message counts once it is sent or filtered.
@@ -210,7 +210,7 @@ pub(in crate::admin) fn encode_metrics(view: &Overview, out: &mut MetricWriter<'
     }
     let routed = all.iter().filter_map(|it| Some((it.key(), it.source.routed.as_ref()?)));
     let stages = routed.flat_map(|(key, feed)| {
-        let stages = &feed.snapshot.stages;
+        let stages = &feed.report.stages;
         [("iggy_send", &stages.send), ("state_save", &stages.save)].map(|(stage, latency)| {
             let labels = [("connector_key", key), SOURCE, ("stage", stage)];
             (labels, latency.sum.as_secs_f64(), buckets(latency))

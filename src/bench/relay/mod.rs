@@ -56,9 +56,6 @@ use super::pace::{self, Pace};
 use super::wait::ConditionWaiter;
 use crate::bench::{finish, flags, name_of, progress};
 use crate::cli::{Exit, report};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::bench_relay::*;
 use crate::config::budget::{LARGEST_BATCH, SHARD_BUFFERS};
 use crate::loopback::ServerVersion;
 

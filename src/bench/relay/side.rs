@@ -333,10 +333,10 @@ mod tests {
             let destination = upstream.destination().unwrap();
             let overrides = Overrides::all(&setting);
             let text = config(&upstream, &destination, &setting, overrides, Path::new("/tmp"));
-            let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
-            assert_eq!(plan.sources.len(), 1);
-            assert!(!plan.sources[0].verify_checksums && plan.warnings.is_empty());
-            assert_eq!(plan.sources[0].max_batch_bytes, 1 << 20);
+            let plan = config::Config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
+            assert_eq!(plan.mirrors.len(), 1);
+            assert!(!plan.mirrors[0].verify_checksums && plan.warnings.is_empty());
+            assert_eq!(plan.mirrors[0].max_batch_bytes, 1 << 20);
             assert_eq!(plan.daemon.max_buffered_bytes, setting.buffers());
         }
     }
@@ -355,7 +355,7 @@ mod tests {
         };
         assert_eq!(keys(&file["daemon"]), ["log_format", "state_dir"]);
         assert_eq!(keys(&file["sources"]["bench"]), ["from", "include", "kind", "to"]);
-        let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
-        assert!(plan.sources[0].verify_checksums);
+        let plan = config::Config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
+        assert!(plan.mirrors[0].verify_checksums);
     }
 }

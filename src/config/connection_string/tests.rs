@@ -151,18 +151,6 @@ fn state_commands_need_no_access_to_the_string() {
     config::read(&Document::new(&text, "t.toml", &config::SystemSecrets, false)).unwrap();
 }
 
-#[test]
-fn the_released_plan_refuses_what_could_ask_for_tls() {
-    for (key, cluster) in [
-        ("tls", "address = 'h'\ntoken = 't'\ntls = {}"),
-        ("connection_string", "connection_string = 'iggy://t@h:1?tls=true'"),
-    ] {
-        let errors = config::parse(&file(cluster), "t.toml", &Always("")).unwrap_err().to_string();
-        let line = errors.lines().find(|line| line.contains(&format!("clusters.c.{key}")));
-        assert!(line.is_some() && errors.matches("not available").count() >= 2, "{errors}");
-    }
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
 

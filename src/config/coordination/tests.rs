@@ -141,11 +141,9 @@ fn the_password_is_read_at_each_login_even_by_commands_that_load_no_credentials(
 }
 
 #[test]
-fn a_reload_and_the_released_reader_refuse_the_table() {
+fn a_reload_refuses_a_change_of_the_table() {
     let difference = ConfigDifference::between(&parse(FILE), &parse(&with("lease = '5s'")));
     assert_eq!(difference.fixed, ["coordination.lease"]);
-    let errors = crate::config::parse(FILE, "t.toml", &Files(None)).unwrap_err();
-    assert!(errors.findings().iter().any(|it| it.key == "coordination"), "{errors}");
 }
 
 #[test]

@@ -19,8 +19,8 @@ use crate::config::{Config, ConfigErrors};
 use crate::http_client::{self, Failure};
 use crate::secret::Secret;
 
-/// Begins the path of a configuration that is a file of Iggy's runtime. The arguments of the
-/// released commands have a path and nothing else to tell the two kinds of file apart.
+/// Begins the path of a configuration that is a file of Iggy's runtime. The path is passed
+/// through every command, and so tells the two kinds of file apart wherever it is read.
 const MARK: &str = "iggy-connectors:";
 /// The runtime's file if neither the command line nor a variable names one. It may be absent.
 const DEFAULT_FILE: &str = "core/connectors/runtime/config.toml";

@@ -343,7 +343,7 @@ fn the_admin_interface_is_reachable_only_with_a_key_and_keeps_its_tls() {
         let setup = Setup::new().runtime(&format!("[http]\naddress = \"0.0.0.0:81\"\n{more}"));
         assert_eq!(setup.config().admin.unwrap().listen.to_string(), listen);
         assert!(warnings(&setup).contains(warning));
-        let key_file = setup.config().admin_tls.map(|it| it.key_file);
+        let key_file = setup.config().admin.unwrap().tls.map(|it| it.key_file);
         assert_eq!(key_file, more.contains("tls").then(|| "/w/d/core/certs/iggy_key.pem".into()));
     }
 }

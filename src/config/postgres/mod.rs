@@ -11,7 +11,6 @@
 //! parameters. `rotation` reads the login again for each connection.
 
 mod conninfo;
-mod login;
 mod parameters;
 mod passfile;
 mod roots;
@@ -26,8 +25,6 @@ use std::time::Duration;
 
 use super::secret::MASK;
 use crate::secret::Secret;
-
-pub(crate) use login::PostgresLogin;
 
 /// Server and login.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,9 +51,12 @@ pub struct PostgresPlan {
     pub channel_binding: ChannelBinding,
     /// A password file to use instead of the default one.
     pub passfile: Option<PathBuf>,
-    /// Shown in `pg_stat_activity`. Default `tidegate`. After a NUL follow further parameters of
-    /// the login, such as `options`.
+    /// Shown in `pg_stat_activity`. Default `tidegate`.
     pub application_name: String,
+    /// libpq's `options`; empty if there are none.
+    pub options: String,
+    /// Other clients may share the server's session, so the login must not change its settings.
+    pub may_be_pooled: bool,
     /// The timeout for connecting, TLS and login, per host. Default 10 s.
     pub connect_timeout: Duration,
     /// TCP keepalives. Default on; for the next three, `None` leaves the choice to the driver.
@@ -194,6 +194,23 @@ pub struct ConnInfoError {
 }
 
 impl PostgresPlan {
+    /// Parses a connection string. `password` is the separate configuration key, and overrides a
+    /// password in the string.
+    pub fn parse(connection: &str, password: Option<&str>) -> Result<PostgresPlan, ConnInfoError> {
+        let mut plan = parameters::interpret(conninfo::read(connection)?)?;
+        let usable = password.filter(|password| !password.is_empty());
+        if usable.is_some_and(|password| password.contains('\0')) {
+            return Err(error("a password with a NUL in it", "text", "correct the password"));
+        }
+        plan.password = usable.map(Secret::from).or(plan.password);
+        Ok(plan)
+    }
+
+    /// The plan of a client that keeps its settings local to each transaction.
+    pub(crate) fn into_pooled(self) -> PostgresPlan {
+        PostgresPlan { may_be_pooled: true, ..self }
+    }
+
     /// The password for a host, by its index.
     pub fn password_of(&self, host: usize) -> Option<&str> {
         let found = self.host_passwords.get(host).and_then(Option::as_ref);

@@ -7,7 +7,6 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::conninfo::{EXAMPLE, Raw};
-use super::login::PostgresLogin;
 use super::{
     ChannelBinding, ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode, TargetSession,
     error,
@@ -145,7 +144,7 @@ pub(super) fn all_names() -> impl Iterator<Item = &'static str> {
 }
 
 /// The plan that the parameters describe.
-pub(super) fn interpret(raw: Raw) -> Result<PostgresLogin, ConnInfoError> {
+pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
     for (parameter, value) in raw.iter() {
         match parameter.usage {
             ParameterUsage::Used => {}
@@ -170,7 +169,7 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresLogin, ConnInfoError> {
     let name = name.or(plain(&raw, "fallback_application_name")?);
     let options = plain(&raw, "options")?.unwrap_or_default();
     let wait = number(&raw, "connect_timeout", 1..=3600, "seconds")?;
-    let plan = PostgresPlan {
+    Ok(PostgresPlan {
         hosts,
         database: plain(&raw, "dbname")?.unwrap_or_else(|| user.clone()),
         user,
@@ -194,8 +193,9 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresLogin, ConnInfoError> {
         cleartext_allowed_without_tls: false,
         warnings: Vec::new(),
         host_passwords: Vec::new(),
-    };
-    Ok(PostgresLogin { plan, options, may_be_pooled: false })
+        options,
+        may_be_pooled: false,
+    })
 }
 
 fn hosts(raw: &Raw) -> Result<Vec<PostgresHost>, ConnInfoError> {

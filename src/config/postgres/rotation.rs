@@ -1,7 +1,7 @@
 //! Reads the login of a Postgres connection again before each connect, so that a rotated password
 //! needs no reload. It may come from the key `password`, the connection string or a password file.
 
-use super::{PostgresLogin, PostgresPlan};
+use super::PostgresPlan;
 use crate::config::SystemSecrets;
 use crate::config::access::expanded;
 use crate::config::login_files::{read_credential, written_with_files};
@@ -19,9 +19,8 @@ impl PostgresPlan {
             let password = password.as_ref().map(read_credential).transpose()?;
             let connection = expanded(connection.expose(), &SystemSecrets)?;
             let now =
-                PostgresLogin::parse(connection.expose(), password.as_ref().map(Secret::expose))
-                    .map_err(|error| format!("connection: {}", error.seen))?
-                    .plan;
+                PostgresPlan::parse(connection.expose(), password.as_ref().map(Secret::expose))
+                    .map_err(|error| format!("connection: {}", error.seen))?;
             // The login of another server must not be sent to this one.
             if now.hosts != hosts || now.database != database {
                 let why = "connection: its hosts or its database have changed; reload the daemon";

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
-use crate::config::capture_options;
 use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::exclusions::{PATTERN_RULES, as_pattern, looks_like_regex};
-use crate::config::postgres::{ConnInfoError, PostgresLogin};
+use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
     CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    TableName, TableSelection,
+    TableName, TableSelection, capture_options,
 };
 use crate::secret::Secret;
 
@@ -182,7 +181,7 @@ fn reads_text(section: &Section<'_>, plan: &DeliveryPlan, envelope: Option<&Enve
 }
 
 // The text may hold a password, so neither findings nor the parser's errors show it.
-pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
+pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
     if !section.has("connection") {
         let expected = "a connection URI or key=value string, such as \
                         \"postgresql://tidegate@db:5432/shop?sslmode=verify-full\"";
@@ -194,7 +193,7 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
     let ExpandedText { value, shown } = section.text("connection")?;
     let text = Secret::from(value);
     let _shown = Secret::from(shown);
-    let mut login = match PostgresLogin::parse(text.expose(), password.as_ref().map(Secret::expose))
+    let mut login = match PostgresPlan::parse(text.expose(), password.as_ref().map(Secret::expose))
     {
         Ok(login) => login,
         Err(ConnInfoError { seen, expected, advice }) => {
@@ -203,10 +202,8 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
         }
     };
     if let Some(secrets) = section.credentials() {
-        login.plan = login.plan.following_files(section).with_passfile(secrets);
-        if let Some(ConnInfoError { seen, expected, advice }) =
-            login.plan.apply_default_roots(secrets)
-        {
+        login = login.following_files(section).with_passfile(secrets);
+        if let Some(ConnInfoError { seen, expected, advice }) = login.apply_default_roots(secrets) {
             section.warn("connection", words(seen, expected, advice));
         }
     }
@@ -217,8 +214,7 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
             words(warning.clone(), "connection settings that cause no warning", advice),
         );
     }
-    login.plan.cleartext_allowed_without_tls =
-        section.boolean_or("allow_cleartext_password", false);
+    login.cleartext_allowed_without_tls = section.boolean_or("allow_cleartext_password", false);
     Some(login)
 }
 

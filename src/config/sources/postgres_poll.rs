@@ -20,7 +20,7 @@ use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{read_routing, template};
-use crate::config::{DeliveryPlan, EnvelopePlan, PostgresLogin, TableName, TableSelection};
+use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, TableSelection};
 
 /// Tables of one source. Their positions share one checkpoint.
 pub(crate) const MAX_POLLED_TABLES: usize = 100;
@@ -31,7 +31,7 @@ const TABLES_EXAMPLE: &str = "write tables = [\"public.orders\"]";
 /// Which rows are read, and how they become messages.
 #[derive(Clone, Debug)]
 pub(crate) struct PollPlan {
-    pub postgres: Arc<PostgresLogin>,
+    pub postgres: Arc<PostgresPlan>,
     pub tables: Vec<TableName>,
     /// Their spelling in the file, by which Iggy's source names them in payloads and in its state.
     pub written_tables: Vec<String>,

@@ -62,9 +62,6 @@ fn the_destinations_of_a_route_are_known_at_the_start() {
     let keys = format!("{CAPTURE}{ROUTE}{MAPPING}transforms.route.default_topic = \"d\"");
     assert_eq!(literals(&plan(&keys)), ["s/d", "s/1", "z/2"]);
     assert_eq!(plan(&keys).routing.on_missing_destination, OnMissingDestination::Default);
-    // The released plan would lose the transform.
-    let released = config::parse(&format!("{HEAD}{keys}"), "t.toml", &SystemSecrets);
-    assert!(released.unwrap_err().to_string().contains("transforms: not available"));
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::driver::link::Link;
 use crate::shard::event::{CallError, Failure};
 use crate::shard::pipeline::conns::topic_lookup_request;
-use crate::shard::snapshot::{CopyVerdict, FeedSnapshot, ShardStatus};
+use crate::shard::snapshot::{CopyVerdict, FeedReport, ShardReport};
 use crate::status::failover::FailoverLoss;
 use crate::status::lag::UnstartedLag;
 use crate::status::{Status, reason};
@@ -90,12 +90,12 @@ impl Backlogs {
     }
 
     /// Adds the figures of the source's feeds to a report. Returns whether requests are due.
-    pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardStatus) -> bool {
-        let shard = status.shard.shard;
+    pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardReport) -> bool {
+        let shard = status.figures.shard;
         let report = self.reports + 1;
         self.reports = report;
         self.due.retain(|(_, of, _)| *of != shard);
-        for feed in status.shard.feeds.iter().filter(|it| *it.source == *source) {
+        for feed in status.feeds.iter_mut().filter(|it| *it.source == *source) {
             if !feed.knows_end {
                 status.losses.push((feed.source.clone(), None));
                 continue;
@@ -107,11 +107,10 @@ impl Backlogs {
             tracked.shard = shard;
             tracked.report = report;
             tracked.epoch = feed.epoch;
-            let end_seen_at = status.ends_seen_at.get(&feed.id).copied();
-            tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
-            let loss = match status.copy_verdicts.get(&feed.id) {
+            tracked.backlog.handle_sample(now.mono, sample_of(feed));
+            let loss = match feed.copy_verdict {
                 Some(CopyVerdict::InDoubt) => None,
-                Some(CopyVerdict::CompleteAt(time)) => Some(FailoverLoss::since(*time)),
+                Some(CopyVerdict::CompleteAt(time)) => Some(FailoverLoss::since(time)),
                 Some(CopyVerdict::NotBegun) | None => tracked.backlog.failover_loss(),
             };
             status.losses.push((feed.source.clone(), loss));
@@ -119,7 +118,7 @@ impl Backlogs {
             let (lookup_at, mut retention) = known.flatten().copied().unwrap_or_default();
             let copied = mean(feed.counters.bytes, feed.counters.messages);
             retention.message_bytes = retention.message_bytes.or(copied);
-            status.lags.insert(feed.id, tracked.backlog.figures(now, retention));
+            feed.lag = Some(tracked.backlog.figures(now, retention));
             if !tracked.backlog.can_measure() {
                 tracked.read_at = None;
                 continue;
@@ -184,7 +183,7 @@ impl Backlogs {
     }
 }
 
-fn sample_of(feed: &FeedSnapshot, end_seen_at: Option<Millis>) -> FeedSample {
+fn sample_of(feed: &FeedReport) -> FeedSample {
     // Upstream then shows another log than the feed's, or none, so the known end says nothing.
     let is_lost = [reason::HISTORY_CHANGED, reason::WAITING_UPSTREAM, reason::UPSTREAM_BEHIND]
         .iter()
@@ -194,7 +193,7 @@ fn sample_of(feed: &FeedSnapshot, end_seen_at: Option<Millis>) -> FeedSample {
         end: feed.upstream_end,
         is_current: feed.upstream_node.is_some() && !is_lost,
         is_running: feed.condition.status == Status::Running,
-        end_seen_at,
+        end_seen_at: feed.end_seen_at,
     }
 }
 

@@ -255,7 +255,7 @@ impl Discovery {
         if let Some((reason, detail)) = failure {
             self.due = now.mono + self.backoff.failed(&mut self.rng);
             let failure = self.failure.get_or_insert_with(|| condition(reason, String::new(), now));
-            return failure.update(reason, detail, now);
+            return failure.update((reason, detail).into(), now);
         }
         self.backoff.reset();
         self.failure = None;

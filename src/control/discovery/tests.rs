@@ -8,10 +8,10 @@ use super::*;
 use crate::admin_client::ClusterAdmin;
 use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::config::{Config, SystemSecrets};
-use crate::control::provision::{Next, Output, Provisioner, Side};
+use crate::control::provision::{Output, Provisioner, Side, next_request};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
-use crate::shard::event::{CallError, Failure, RequestError};
+use crate::shard::event::{CallError, Failure};
 use crate::statefile::StateFiles;
 
 const ALL: &str = "include = [{ stream = \"*\", topic = \"*\" }]\n";
@@ -59,12 +59,12 @@ impl Upstream {
             for (_, queued) in calls {
                 let Call::Plain(request) = &queued.call else { panic!("{:?}", queued.call) };
                 let reply = self.answer(request);
-                queued.answer(reply.map(Answer::Plain).map_err(Into::into));
+                queued.answer(reply.map(Answer::Plain));
             }
         })
     }
 
-    fn answer(&mut self, request: &Request) -> Result<Reply, RequestError> {
+    fn answer(&mut self, request: &Request) -> Result<Reply, CallError> {
         self.lists += 1;
         match request {
             Request::Streams => {
@@ -78,7 +78,7 @@ impl Upstream {
                 Ok(Reply::Streams(counts.into_iter().map(info).collect()))
             }
             Request::Topics { stream } if **stream == *self.denied => {
-                Err(RequestError::Failed(Failure::Refused(ServerError::UNAUTHORIZED)))
+                Err(CallError::Failed(Failure::Refused(ServerError::UNAUTHORIZED)))
             }
             Request::Topics { stream } => {
                 let own = self.topics.iter().filter(|(it, _)| it.stream == *stream);
@@ -265,8 +265,9 @@ struct Daemon {
 impl Daemon {
     fn start(now: Now, file: &ControlState) -> Daemon {
         let config = config("b", &format!("{ALL}initial_offset = \"latest\""));
-        let mut machine = Provisioner::restore(now, config.mirrors[0].clone(), &[], file, 1);
         let options = config.mirror_options("m");
+        let mut machine =
+            Provisioner::new(now, (config.mirrors[0].clone(), &options), &[], file, 1);
         let mut destinations = Destinations::default();
         machine.discover(now, &options.selection, &[], &mut destinations, 1);
         Daemon { machine, destinations }
@@ -278,15 +279,13 @@ impl Daemon {
             if let Some(listing) = self.machine.poll_listing(now) {
                 self.machine.handle_listed(now, upstream.refresh(listing), &mut self.destinations);
             }
-            let answer = match self.machine.next(now) {
-                Next::Sleep(_) => break,
-                Next::Ask { side: Side::Upstream, request } => upstream.answer(&request),
-                Next::Ask { request: Request::Topic { topic, .. }, .. } => {
-                    Ok(Reply::Topic(Some(info(&topic, 7))))
-                }
-                Next::Ask { .. } => Ok(Reply::Cluster(Vec::new())),
+            let Ok((topic, side, request)) = next_request(&mut self.machine, now) else { break };
+            let answer = match (side, &request) {
+                (Side::Upstream, _) => upstream.answer(&request),
+                (_, Request::Topic { topic, .. }) => Ok(Reply::Topic(Some(info(topic, 7)))),
+                _ => Ok(Reply::Cluster(Vec::new())),
             };
-            self.machine.answer(now, answer);
+            self.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
         }
         let names: Vec<_> = self.machine.topics().map(|it| it.upstream.to_string()).collect();
         let feed = |output| match output {

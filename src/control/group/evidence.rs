@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::SourceKey;
 use crate::coordination::{EligibilityEvidence, Member, Unit};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status};
 
@@ -33,11 +33,11 @@ pub(super) fn is_local_fault(condition: &Condition) -> bool {
 /// By source, without the results of the probes.
 pub(super) fn gather(
     member: &Member,
-    shards: &[ShardStatus],
+    shards: &[ShardReport],
     findings: &[SourceFinding],
 ) -> BTreeMap<SourceKey, EligibilityEvidence> {
     let units = || {
-        let feeds = shards.iter().flat_map(|status| &status.shard.feeds).map(|feed| {
+        let feeds = shards.iter().flat_map(|status| &status.feeds).map(|feed| {
             let topic = (feed.upstream.clone(), feed.downstream.clone());
             (Unit::of_topic(&feed.source, topic, Some(feed.partition)), &feed.condition)
         });

@@ -43,7 +43,7 @@ use crate::coordination::{
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::wake::listen;
 use crate::shard::mailbox::{Inbox, ShardCommand, SharedSave, mailbox};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::statefile::control::{Stop, TopicPair, TopicStart};
 use crate::statefile::store::SaveError;
 use crate::statefile::{StateFiles, format};
@@ -270,7 +270,7 @@ impl GroupTask {
     }
 
     pub fn handle_save(&self, shard: u16, save: SharedSave) {
-        let file = format::decode_up_to_version(format::LATEST_VERSION, &save.image, "");
+        let file = format::decode(&save.image, "");
         let file = file.expect("a shard encodes only what can be decoded");
         if let Some(source) = self.sources.borrow_mut().get_mut(&save.source) {
             source.generation = source.generation.max(save.generation);
@@ -306,7 +306,7 @@ impl GroupTask {
     }
 
     /// Tells the member what the probes, the feeds and these findings show about each source.
-    pub fn weigh(&self, control: &Control, shards: &[ShardStatus], findings: &[SourceFinding]) {
+    pub fn weigh(&self, control: &Control, shards: &[ShardReport], findings: &[SourceFinding]) {
         let now = control.clock.now().mono;
         let view = self.view.borrow();
         let mut all = evidence::gather(&self.member.borrow(), shards, findings);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SharedPlan;
-use crate::config::{ClusterPlan, PostgresLogin};
+use crate::config::{ClusterPlan, PostgresPlan};
 use crate::control::Control;
 use crate::control::sources::StartFailure;
 use crate::iggy_wire::Request;
@@ -23,7 +23,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct LoginProbe {
     /// Each with the reason for when it does not answer.
     clusters: Vec<(Arc<ClusterPlan>, Reason)>,
-    database: Option<Arc<PostgresLogin>>,
+    database: Option<Arc<PostgresPlan>>,
     /// When the probe in flight began.
     began_at: Cell<Option<Millis>>,
     /// When the latest one ended, and its result.

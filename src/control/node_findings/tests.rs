@@ -47,7 +47,7 @@ impl Rig {
         let now = at(self.second);
         let mut feed = feed("dr", 0, condition(of_feed, String::new(), now));
         feed.lag_messages = self.lag;
-        let mut shards = [ShardStatus::from(shard(0, 1, vec![feed]))];
+        let mut shards = [shard(0, 1, vec![feed])];
         let source = SourceClusters {
             key: "dr".into(),
             upstream: self.upstream.as_ref(),
@@ -57,7 +57,7 @@ impl Rig {
         let mut findings = Vec::new();
         self.findings.update(&[source], &mut shards, &mut findings, now);
         let findings = findings.into_iter().map(|finding| finding.condition).collect();
-        (shards[0].shard.feeds[0].condition.clone(), findings)
+        (shards[0].feeds[0].condition.clone(), findings)
     }
 
     fn reasons(&mut self, of_feed: Reason) -> Vec<&'static str> {
@@ -92,7 +92,10 @@ fn a_failover_is_not_suggested_while_a_majority_answers() {
     for (quorum, is_suggested) in [(Quorum::Reached, false), (Quorum::Lost, true)] {
         let mut rig = Rig::reading(quorum, [silent(), silent(), silent()]);
         let (shown, _) = rig.publish(reason::UPSTREAM_UNREACHABLE);
-        assert_eq!(shown.advice.contains("cutover"), is_suggested);
+        assert_eq!(
+            AdviceTemplate::from(&shown.advice).to_string().contains("cutover"),
+            is_suggested
+        );
         assert!(rig.findings.take_wants_comparison());
         rig.publish(reason::UPSTREAM_UNREACHABLE);
         assert!(!rig.findings.take_wants_comparison(), "once for each outage");

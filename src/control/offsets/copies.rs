@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::batch::{OffsetMap, target};
 use crate::config::TopicPlan;
-use crate::shard::snapshot::{FeedMap, FeedSnapshot};
+use crate::shard::snapshot::{FeedMap, FeedReport};
 use crate::statefile::FeedState;
 use crate::status::Status;
 
@@ -86,7 +86,8 @@ impl Copies {
     ///
     /// The acked position is as safe as the durable one: every change of the map is saved before
     /// the next send, so a restart finds each acked message at the same offset.
-    pub fn handle_feed(&mut self, feed: &FeedSnapshot, map: Option<FeedMap>) {
+    pub fn handle_feed(&mut self, feed: &FeedReport) {
+        let map = feed.offset_map.clone();
         let epoch = feed.epoch;
         let position = feed.position;
         let copied = map.filter(|_| feed.condition.status == Status::Running).map(

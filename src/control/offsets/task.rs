@@ -9,7 +9,7 @@ use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::batch::SourceKey;
 use crate::config::{MirrorOptions, TopicPlan};
 use crate::control::{Control, provision, readiness};
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::readiness::RepeatedCheck;
 
 /// How often a task without work looks whether it has some.
@@ -53,10 +53,10 @@ impl OffsetSync {
     }
 
     /// Takes the source's offset maps from a shard's report, and adds its figures.
-    pub fn handle_status(&self, source: &SourceKey, status: &mut ShardStatus) {
+    pub fn handle_status(&self, source: &SourceKey, status: &mut ShardReport) {
         let mut copies = self.copies.borrow_mut();
-        for feed in status.shard.feeds.iter().filter(|feed| feed.source == *source) {
-            copies.handle_feed(feed, status.offsets.maps.get(&feed.id).cloned());
+        for feed in status.feeds.iter().filter(|feed| feed.source == *source) {
+            copies.handle_feed(feed);
         }
         status.offsets.figures.push((source.clone(), self.rounds.figures()));
     }

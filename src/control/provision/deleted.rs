@@ -135,7 +135,7 @@ impl DeletedTopics {
         rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(true));
         self.stages.insert(topic.name.clone(), DeletionStage::Closing(BTreeSet::new()));
-        topic.condition.update(reason::UPSTREAM_DELETED, detail, now);
+        topic.condition.update((reason::UPSTREAM_DELETED, detail).into(), now);
         if topic.added.is_empty() && !topic.is_held {
             self.forget(topic, rounds);
         }
@@ -239,7 +239,7 @@ impl DeletedTopics {
                 *stage = DeletionStage::Retired(now.wall);
                 rounds.records.set_retired(&name.upstream, Some(now.wall));
                 // The feeds may have found the deletion before any round did, and none follows.
-                rounds.checks.iter_mut().for_each(|checks| checks.handle_missing(name));
+                rounds.checks.handle_missing(name);
             }
             if let DeletionStage::Retired(since) = *stage {
                 retired.push((since, topic));

@@ -195,12 +195,7 @@ impl Provisioner {
     pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
         let is_held_up =
             self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
-        // The released interface, which has no checks, cannot report a loss either.
-        if !is_held_up
-            || self.is_cut_over
-            || self.rounds.checks.is_none()
-            || self.in_flight.is_full()
-        {
+        if !is_held_up || self.is_cut_over || self.in_flight.is_full() {
             return Err(Millis::NEVER);
         }
         let retry_at = self.rounds.link(Side::Upstream).retry_at;

@@ -75,7 +75,7 @@ impl ClusterReachability {
         self.several = None;
         let reason = error.status_reason(self.silent);
         let known = self.condition.get_or_insert_with(|| condition(reason, String::new(), now));
-        known.update(reason, error.to_string(), now);
+        known.update((reason, error.to_string()).into(), now);
     }
 
     /// Takes the roster. A cluster that cannot tell has one node per configured address.

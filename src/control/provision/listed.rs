@@ -11,7 +11,7 @@ use crate::control::discovery::{
 };
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::v08::CreationTime;
-use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedReport};
 use crate::status::losses::Loss;
 use crate::status::problem::TO_DO;
 use crate::status::reason;
@@ -173,22 +173,16 @@ impl Provisioner {
             self.due.retain(|(_, it)| *it != name);
             self.rounds.records.forget_topic(&name);
             self.rounds.sharing.iter_mut().for_each(|it| it.dropped.push(name.clone()));
-            self.rounds.checks.iter_mut().for_each(|checks| checks.handle_missing(&name));
+            self.rounds.checks.handle_missing(&name);
             self.discovery.iter_mut().for_each(|it| it.forget(&name, destinations));
         }
     }
 
     /// Takes the report of a feed, whose topic has this index. The feed is retired if its topic is
     /// deleted and its copy has all that it will ever get.
-    pub(crate) fn handle_feed(
-        &mut self,
-        now: Now,
-        topic: usize,
-        feed: &FeedSnapshot,
-        verdict: Option<&CopyVerdict>,
-        map: Option<&FeedMap>,
-    ) {
+    pub(crate) fn handle_feed(&mut self, now: Now, topic: usize, feed: &FeedReport) {
         let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
+        let verdict = feed.copy_verdict;
         let is_missing = feed.condition.reason == reason::UPSTREAM_DELETED.code;
         // The feed of a removed partition has the same reason, although its topic exists.
         let is_removed =
@@ -197,7 +191,7 @@ impl Provisioner {
             self.watched.forget_listing(&feed.upstream.stream);
             self.discovery.iter_mut().for_each(|it| it.handle_missing(now, &feed.upstream));
         }
-        if let Some(FeedMap { created_at: (upstream_created_at, _), .. }) = map {
+        if let Some(FeedMap { created_at: (upstream_created_at, _), .. }) = &feed.offset_map {
             let position =
                 if matches!(verdict, Some(CopyVerdict::InDoubt)) { 0 } else { feed.position };
             topic.bearers.set_position(*upstream_created_at, feed.partition, position);

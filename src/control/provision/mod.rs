@@ -51,13 +51,13 @@ use self::checks::Checks;
 use self::deleted::DeletedTopics;
 use self::endings::Endings;
 use self::in_flight::{TopicRequest, TopicRequests};
-pub use self::output::{NewFeed, Next, Notice, Output, Side};
+pub use self::output::{NewFeed, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
 pub(crate) use self::records::ControlRecords;
 use self::round::ProvisionRounds;
 pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
-pub(crate) use self::tests::plan as sample_plan;
+pub(crate) use self::tests::{next_request, plan as sample_plan};
 use self::topic::{ProvisionStep, ProvisionedTopic};
 use self::watched::{WatchedReplies, has_same_counts};
 use super::discovery::{Destinations, Discovery};
@@ -70,7 +70,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::evidence::Evidence;
 use crate::sabotage::UnitSabotage;
-use crate::shard::event::{CallError, FeedSpec, RequestError};
+use crate::shard::event::{CallError, FeedSpec};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
 use crate::shard::snapshot::SourceFinding;
@@ -110,28 +110,9 @@ pub struct Provisioner {
 }
 
 impl Provisioner {
-    /// `saved`: newest entry of every feed of this source, from all its files. Each one whose topic
-    /// is in the plan gets its feed at once.
-    pub fn new(now: Now, plan: Arc<MirrorPlan>, saved: &[FeedState], seed: u64) -> Provisioner {
-        Provisioner::restore(now, plan, saved, &ControlState::default(), seed)
-    }
-
-    /// The same with the source's control file.
-    pub(crate) fn restore(
-        now: Now,
-        plan: Arc<MirrorPlan>,
-        saved: &[FeedState],
-        control: &ControlState,
-        seed: u64,
-    ) -> Provisioner {
-        let plan = (plan, &MirrorOptions::default());
-        let mut provisioner = Provisioner::with_checks(now, plan, saved, control, seed);
-        provisioner.rounds.checks = None;
-        provisioner
-    }
-
-    /// The same with the source's options. Its requests come from [`Provisioner::next_call`].
-    pub(crate) fn with_checks(
+    /// `saved` has the newest entry of every feed of this source, from all its files. Each one whose
+    /// topic is in the plan gets its feed at once.
+    pub(crate) fn new(
         now: Now,
         (plan, options): (Arc<MirrorPlan>, &MirrorOptions),
         saved: &[FeedState],
@@ -149,7 +130,7 @@ impl Provisioner {
             endings: Endings::default(),
             unproven_renames: Vec::new(),
             free_indexes: Vec::new(),
-            rounds: ProvisionRounds::new(plan.clone(), records, seed),
+            rounds: ProvisionRounds::new(plan.clone(), options, records, seed),
             due: Vec::new(),
             unseen: VecDeque::new(),
             in_flight: TopicRequests::default(),
@@ -157,14 +138,13 @@ impl Provisioner {
             paused: None,
             is_cut_over: false,
         };
-        provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
         provisioner.rounds.follows_history = options.follows_history;
         provisioner.add_topics(now, &plan.topics, saved, false);
         provisioner
     }
 
     /// Follows the patterns of `selection` from now on, and resumes the saved topics that they
-    /// match. `saved` is that of [`Provisioner::restore`].
+    /// match. `saved` is that of [`Provisioner::new`].
     pub(crate) fn discover(
         &mut self,
         now: Now,
@@ -349,13 +329,13 @@ impl Provisioner {
         if !self.fresh.is_empty() || self.deleted.may_hide_messages() {
             return None;
         }
-        let held = self.rounds.checks.as_ref().and_then(Checks::held_as_of);
+        let held = self.rounds.checks.held_as_of();
         Some(held.map_or(listed_at, |held| held.min(listed_at)))
     }
 
     /// When the oldest of the new, empty topics was found whose copies are yet to be created.
     pub(crate) fn pending_topics_since(&self) -> Option<UnixMicros> {
-        self.rounds.checks.as_ref()?.held_since()
+        self.rounds.checks.held_since()
     }
 
     pub(crate) fn has_empty_streams(&self) -> bool {
@@ -473,7 +453,7 @@ impl Provisioner {
         let links = self.rounds.links.iter().filter(|_| self.paused.is_none());
         let links = links.filter_map(|link| Some(finding(None, link.condition.as_ref()?)));
         let mut findings: Vec<_> = links.chain(topics).collect();
-        findings.extend(self.rounds.checks.iter().flat_map(Checks::findings));
+        findings.extend(self.rounds.checks.findings());
         match (&self.discovery, &self.paused) {
             (Some(discovery), None) => {
                 let is_new = |_: &&Condition| self.rounds.link(Side::Upstream).condition.is_none();
@@ -588,14 +568,8 @@ impl Provisioner {
         Some((topic, is_busy))
     }
 
-    /// Whether this reply shows fewer partitions than there are feeds. If so, call
+    /// Whether this answer shows fewer partitions than there are feeds. If so, call
     /// [`Provisioner::copied`] first.
-    pub fn lacks_partitions(&self, answer: &Result<Reply, RequestError>) -> bool {
-        let asked = self.in_flight.only_topic().zip(answer.as_ref().ok());
-        asked.is_some_and(|(topic, reply)| self.shows_too_few(&self.names[topic], reply))
-    }
-
-    /// [`Provisioner::lacks_partitions`] for the answer to a topic's call.
     pub(crate) fn answer_lacks_partitions(
         &self,
         topic: &TopicPlan,
@@ -641,18 +615,8 @@ impl Provisioner {
         }
     }
 
-    /// The next request, or the time to sleep until. Must not be called while a request is
-    /// outstanding.
-    pub fn next(&mut self, now: Now) -> Next {
-        match self.next_call(now) {
-            NextCall::Ask { side, call: Call::Plain(request), .. } => Next::Ask { side, request },
-            NextCall::Ask { call, .. } => unreachable!("{call:?} without checks"),
-            NextCall::Sleep(until) => Next::Sleep(until),
-        }
-    }
-
-    /// [`Provisioner::next`] with the calls of the checks. It may be called while requests are in
-    /// flight, and then returns one for another topic.
+    /// The next request, or the time to sleep until. It may be called while requests are in flight,
+    /// and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
         let wake_at = self.listing_due().min(self.endings.next_due(now.mono));
         loop {
@@ -776,15 +740,6 @@ impl Provisioner {
         let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
         self.in_flight.insert(topic, TopicRequest { is_roster, ..request });
         NextCall::Ask { topic: key, side, call }
-    }
-
-    /// Handles the result of the request that [`Provisioner::next`] returned.
-    pub fn answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
-        // The callers of this method cannot take the events.
-        self.rounds.events.clear();
-        if let Some(topic) = self.in_flight.only_topic().map(|index| self.names[index].clone()) {
-            self.handle_answer(now, &topic, answer.map(Answer::Plain).map_err(CallError::from));
-        }
     }
 
     /// Handles the result of a call that [`Provisioner::next_call`] returned for this topic.

@@ -19,21 +19,7 @@ pub enum Side {
     Downstream,
 }
 
-/// The provisioner's next action.
-#[derive(Debug)]
-pub enum Next {
-    /// Send this and report with [`super::Provisioner::answer`].
-    Ask {
-        /// The cluster.
-        side: Side,
-        /// The request.
-        request: Request,
-    },
-    /// Sleep until this time, or until a feed makes a request.
-    Sleep(Millis),
-}
-
-/// [`Next`] for any call, which is reported with [`super::Provisioner::handle_answer`].
+/// The provisioner's next action. [`super::Provisioner::handle_answer`] takes a call's answer.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "returned and matched at once, never stored")]
 pub(crate) enum NextCall {

@@ -13,7 +13,7 @@ use crate::batch::TopicName;
 use crate::config::{InitialOffset, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
-use crate::shard::snapshot::{FeedSnapshot, StopCauses};
+use crate::shard::snapshot::FeedReport;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
 use crate::statefile::departures::{Departures, SeenTopics};
@@ -395,7 +395,7 @@ impl ControlRecords {
     }
 
     /// Records a feed's stop. A feed that runs has a position on disk and no open stop.
-    pub fn handle_feed(&mut self, feed: &FeedSnapshot, causes: &StopCauses) {
+    pub fn handle_feed(&mut self, feed: &FeedReport) {
         let status = feed.condition.status;
         if status != Status::Error && self.state.is_empty() {
             return;
@@ -407,7 +407,7 @@ impl ControlRecords {
         match status {
             Status::Running => self.is_unsaved |= self.state.stops.remove(&key).is_some(),
             Status::Error => {
-                let cause = causes.get(&feed.id).copied();
+                let cause = feed.stop_cause.as_ref().copied();
                 self.stop(key, &feed.condition, cause, (feed.epoch, feed.position));
             }
             _ => {}

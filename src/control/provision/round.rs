@@ -11,7 +11,9 @@ use super::sharing::Sharing;
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::typos::TopicTypos;
 use super::{Notice, Output, Side, options};
-use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
+use crate::config::{
+    MirrorOptions, MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan,
+};
 use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
@@ -41,8 +43,7 @@ pub(super) struct ProvisionRounds {
     pub outputs: Vec<Output>,
     pub records: ControlRecords,
     pub typos: TopicTypos,
-    /// `None` behind the released interface, which has no requests for them.
-    pub checks: Option<Checks>,
+    pub checks: Checks,
     /// `None` unless other daemons provision the source too.
     pub sharing: Option<Sharing>,
     /// See [`super::Provisioner::take_events`].
@@ -50,10 +51,16 @@ pub(super) struct ProvisionRounds {
 }
 
 impl ProvisionRounds {
-    pub fn new(plan: Arc<MirrorPlan>, records: ControlRecords, seed: u64) -> ProvisionRounds {
+    pub fn new(
+        plan: Arc<MirrorPlan>,
+        options: &MirrorOptions,
+        records: ControlRecords,
+        seed: u64,
+    ) -> ProvisionRounds {
         let links =
             [Side::Upstream, Side::Downstream].map(|side| ClusterReachability::new(&plan, side));
         ProvisionRounds {
+            checks: Checks::new(plan.clone(), options),
             plan,
             follows_history: false,
             rng: fastrand::Rng::with_seed(seed),
@@ -64,7 +71,6 @@ impl ProvisionRounds {
             outputs: Vec::new(),
             records,
             typos: TopicTypos::default(),
-            checks: None,
             sharing: None,
             events: Vec::new(),
         }
@@ -81,7 +87,7 @@ impl ProvisionRounds {
 
     /// See [`Checks::is_skipped`].
     pub fn is_skipped(&self, name: &TopicPlan) -> bool {
-        self.checks.as_ref().is_some_and(|checks| checks.is_skipped(name))
+        self.checks.is_skipped(name)
     }
 
     /// Takes the answer to the topic's step, or with `is_roster` to the roster query before it.
@@ -110,10 +116,7 @@ impl ProvisionRounds {
                 }
             }
             answer if topic.step.is_check() => {
-                let checks = self.checks.as_mut();
-                let records = &mut self.records;
-                match checks.and_then(|it| it.handle_answer(now, topic, records, (answer, silent)))
-                {
+                match self.checks.handle_answer(now, topic, &mut self.records, (answer, silent)) {
                     Some(outcome) => self.follow(now, topic, outcome),
                     None => self.check(now, topic),
                 }
@@ -125,8 +128,7 @@ impl ProvisionRounds {
                 self.unknown(now, topic, silent, detail);
             }
         }
-        let notices = self.checks.iter_mut().flat_map(|checks| checks.notices.drain(..));
-        self.outputs.extend(notices.map(Output::Notice));
+        self.outputs.extend(self.checks.notices.drain(..).map(Output::Notice));
         if is_lost {
             // The next connection may lead to another server.
             self.links[side].several = None;
@@ -172,7 +174,7 @@ impl ProvisionRounds {
             }
         };
         // A new copy keeps its turn, so that its mark follows at once.
-        let is_unmarked = topic.step == ProvisionStep::CreateTopic && self.checks.is_some();
+        let is_unmarked = topic.step == ProvisionStep::CreateTopic;
         topic.go(next, if is_unmarked { topic.due } else { now.mono });
     }
 
@@ -199,14 +201,14 @@ impl ProvisionRounds {
         if !self.is_skipped(&topic.name) {
             self.records.handle_found(topic, info, now.wall);
         }
-        self.checks.iter().for_each(|checks| checks.handle_upstream(now, topic, info));
+        self.checks.handle_upstream(now, topic, info);
         self.check(now, topic);
     }
 
     /// Runs the checks that follow a lookup.
     fn check(&mut self, now: Now, topic: &mut ProvisionedTopic) {
-        let outcome = self.checks.as_mut().map(|it| it.poll(now, topic, &mut self.records));
-        self.follow(now, topic, outcome.unwrap_or(CheckOutcome::Pass));
+        let outcome = self.checks.poll(now, topic, &mut self.records);
+        self.follow(now, topic, outcome);
     }
 
     fn follow(&mut self, now: Now, topic: &mut ProvisionedTopic, outcome: CheckOutcome) {
@@ -223,7 +225,7 @@ impl ProvisionRounds {
                 self.answer_feeds(topic, Err(&detail));
                 topic.backoff.reset();
                 topic.go(ProvisionStep::FindUpstream, until);
-                topic.condition.update(reason, detail, now);
+                topic.condition.update((reason, detail).into(), now);
             }
             CheckOutcome::Retry(reason, detail) => self.retry(now, topic, reason, detail),
             CheckOutcome::Echo(detail) => {
@@ -243,7 +245,7 @@ impl ProvisionRounds {
         topic.missing_at.get_or_insert(now.wall);
         topic.is_missing = true;
         topic.found_at = Some(now.mono);
-        self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
+        self.checks.handle_missing(&topic.name);
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is
         // gone.
@@ -302,7 +304,7 @@ impl ProvisionRounds {
             }
             topic.go(ProvisionStep::FindUpstream, topic.create_at);
             let detail = format!("{detail}; waiting for the sends in flight to that topic to end");
-            topic.condition.update(reason::WAITING_DESTINATION, detail, now);
+            topic.condition.update((reason::WAITING_DESTINATION, detail).into(), now);
         } else if self.plan.auto_create {
             let is_known = self.catalogue.is_some();
             let step =
@@ -375,7 +377,7 @@ impl ProvisionRounds {
                 rows.map(|row| ((topic.index, row.id), MirrorEvent::DestinationEnd(row.end())));
             self.events.extend(ends);
         }
-        self.checks.iter().for_each(|checks| checks.handle_destination(now, topic, info));
+        self.checks.handle_destination(now, topic, info);
         topic.destination = Some((info.clone(), is_old));
         self.check(now, topic);
     }
@@ -393,7 +395,7 @@ impl ProvisionRounds {
             format!("destination topic {name} has {have} partitions, upstream has {wanted}");
         if !self.plan.auto_create {
             self.found(now, topic, info.created_at, have);
-            topic.condition.update(reason::WAITING_DESTINATION, detail, now);
+            topic.condition.update((reason::WAITING_DESTINATION, detail).into(), now);
         } else if is_old || !self.may_grow(now, &topic.name) {
             self.retry(now, topic, reason::PARTITIONS_PENDING, detail);
         } else {
@@ -427,7 +429,7 @@ impl ProvisionRounds {
         topic.found_at = topic.watched_at.or(Some(now.mono));
         topic.backoff.reset();
         topic.go(ProvisionStep::FindUpstream, now.mono + self.plan.discovery_interval);
-        topic.condition.update(reason::RUNNING, String::new(), now);
+        topic.condition.update((reason::RUNNING, String::new()).into(), now);
     }
 
     fn refused(&mut self, now: Now, topic: &mut ProvisionedTopic, error: ServerError) {
@@ -477,7 +479,7 @@ impl ProvisionRounds {
         topic.changed = false;
         let due = now.mono + topic.backoff.failed(&mut self.rng);
         topic.go(ProvisionStep::FindUpstream, due);
-        topic.condition.update(reason, detail, now);
+        topic.condition.update((reason, detail).into(), now);
     }
 
     fn retry_reversed(&mut self, now: Now, topic: &mut ProvisionedTopic) {

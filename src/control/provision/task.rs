@@ -44,8 +44,8 @@ use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::idling::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::pipeline::source::save_failure_condition;
-use crate::shard::snapshot::{ShardStatus, SourceFinding};
-use crate::statefile::SourceState;
+use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::statefile::StateFile;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
@@ -195,10 +195,10 @@ impl MirrorTask {
     /// Takes the feeds of the topics that were cut over out of a report, where a finding stands for
     /// them. Returns the partitions whose offsets are not to be synced, because their topics are
     /// held or deleted.
-    fn hide_cut_over(&self, status: &mut ShardStatus) -> Vec<(TopicPlan, u32)> {
+    fn hide_cut_over(&self, status: &mut ShardReport) -> Vec<(TopicPlan, u32)> {
         let held = self.held.borrow();
         let mut partitions = Vec::new();
-        status.shard.feeds.retain(|feed| {
+        status.feeds.retain(|feed| {
             let hold = held.0.of(&feed.upstream);
             let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
             if feed.source != self.plan.key || (hold.is_none() && !is_deleted) {
@@ -423,7 +423,7 @@ impl MirrorTask {
 
     /// Saves the stops in a shard's report, which is published only afterwards. The lag of a source
     /// with patterns leaves out the topics that were created since its latest listing.
-    pub(in crate::control) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
+    pub(in crate::control) fn handle_status(&self, control: &Control, status: &mut ShardReport) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
         let held = self.hide_cut_over(status);
@@ -438,17 +438,11 @@ impl MirrorTask {
         }
         let mut feeds = self.feeds.borrow_mut();
         let listing_due = machine.listing_due();
-        for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
-            machine.records().handle_feed(feed, &status.stop_causes);
+        for feed in status.feeds.iter().filter(|feed| feed.source == self.plan.key) {
+            machine.records().handle_feed(feed);
             feeds.handle_report(feed.id);
             if let Some(topic) = feeds.topic_of(feed.id) {
-                machine.handle_feed(
-                    now,
-                    topic,
-                    feed,
-                    status.copy_verdicts.get(&feed.id),
-                    status.offsets.maps.get(&feed.id),
-                );
+                machine.handle_feed(now, topic, feed);
             }
             if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
                 let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));
@@ -475,7 +469,7 @@ impl MirrorTask {
         let readiness = self.readiness.status(&self.options, offsets);
         status.offsets.readiness.extend(readiness.map(|it| (self.plan.key.clone(), now.mono, it)));
         if !self.ending.is_set() {
-            self.policies.handle_status(control, &self.plan.key, &status.shard);
+            self.policies.handle_status(control, &self.plan.key, status);
             topic_watch::divide_long_poll_places(control, self);
         }
         if machine.has_events() || machine.listing_due() < listing_due {
@@ -490,7 +484,7 @@ impl MirrorTask {
         now: Now,
         machine: &Provisioner,
         feeds: &MirrorFeeds,
-        status: &mut ShardStatus,
+        status: &mut ShardReport,
     ) {
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
@@ -521,7 +515,7 @@ impl MirrorTask {
         control: &Control,
         machine: &mut Provisioner,
         feeds: &MirrorFeeds,
-        status: &mut ShardStatus,
+        status: &mut ShardReport,
     ) -> bool {
         let evidence = control.clusters.evidence(&self.plan.from.key);
         machine.set_evidence(evidence.clone());
@@ -539,9 +533,9 @@ impl MirrorTask {
 
     /// Whether a feed takes messages for copied that a majority of the destination lacks. An idle
     /// feed at a former leader finds that out only some seconds later.
-    fn has_copies_at_minority(&self, control: &Control, status: &ShardStatus) -> bool {
+    fn has_copies_at_minority(&self, control: &Control, status: &ShardReport) -> bool {
         let Some(view) = control.clusters.view(&self.plan.to.key) else { return false };
-        let mut feeds = status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key);
+        let mut feeds = status.feeds.iter().filter(|feed| feed.source == self.plan.key);
         feeds.any(|feed| {
             feed.downstream_node.as_ref().is_some_and(|it| view.has_surplus(it, &feed.downstream))
         })
@@ -598,8 +592,7 @@ pub(crate) async fn run(
     let now = control.clock.now();
     let plan = source.plan.clone();
     let seed = fastrand::u64(..);
-    let mut machine =
-        Provisioner::with_checks(now, (plan, &source.options), &saved.feeds, &file, seed);
+    let mut machine = Provisioner::new(now, (plan, &source.options), &saved.feeds, &file, seed);
     let selection = &source.options.selection;
     machine.discover(now, selection, &saved.feeds, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
@@ -764,7 +757,7 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
         Completion::Answered(topic, answer) => {
             if machine.answer_lacks_partitions(&topic, &answer) {
                 let statuses = control.shards.statuses();
-                let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
+                let feeds = statuses.iter().flat_map(|status| &status.feeds);
                 machine.copied(source.feeds.borrow().copied(feeds));
             }
             source.read_shared_positions(control, machine, &topic);
@@ -838,11 +831,11 @@ fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, 
 
 /// Writes the file of moved feeds, retrying until it is durable. Returns false if the source ends
 /// first.
-async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState) -> bool {
+async fn write_moved(control: &Control, source: &MirrorTask, state: &StateFile) -> bool {
     let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
     let mut rng = fastrand::Rng::new();
     while !source.ending.is_set() {
-        let image = SavedAcks::encode_file(source.saved_acks.borrow().as_ref(), state);
+        let image = SavedAcks::file(source.saved_acks.borrow().as_ref(), state.clone()).encode();
         let save = control.state_dir.begin(&source.plan.key, state.shard, image);
         let Err(error) = files::save(&control.state_dir, save, &control.faults).await else {
             return true;

@@ -21,7 +21,7 @@ use crate::config::{
     OnMissingUpstream, OnNonemptyDestination, OnOffsetExpired, Partitions, Settle,
 };
 use crate::iggy_wire::{Node, OptionInfo, TopicInfo, TopicOption};
-use crate::shard::event::{ConnError, Failure};
+use crate::shard::event::{ConnFailure, Failure};
 use crate::statefile::Counters;
 use crate::time::UnixMicros;
 
@@ -40,7 +40,7 @@ struct ModelCluster {
     nodes: Vec<&'static str>,
 }
 
-type Fault = Box<dyn FnMut(Side, &Request) -> Option<(bool, RequestError)>>;
+type Fault = Box<dyn FnMut(Side, &Request) -> Option<(bool, CallError)>>;
 
 /// Two clusters, a clock, and the provisioner under test.
 struct World {
@@ -73,8 +73,8 @@ impl ModelCluster {
         self.topics.insert((stream.into(), topic.into()), made);
     }
 
-    fn apply(&mut self, request: &Request, now: u64) -> Result<Reply, RequestError> {
-        let refuse = |code| Err(RequestError::Failed(Failure::Refused(code)));
+    fn apply(&mut self, request: &Request, now: u64) -> Result<Reply, CallError> {
+        let refuse = |code| Err(CallError::Failed(Failure::Refused(code)));
         let key = |s: &Arc<str>, t: &Arc<str>| (s.to_string(), t.to_string());
         match request {
             Request::Topic { stream, topic } => {
@@ -207,10 +207,37 @@ fn saved(topic: &str, partition: u32, downstream_created_at: u64) -> FeedState {
     }
 }
 
+/// The next request about topics or nodes, or the time to sleep until. The requests of the checks
+/// are answered as by clusters without consumer groups.
+pub(crate) fn next_request(
+    machine: &mut Provisioner,
+    now: Now,
+) -> Result<(TopicPlan, Side, Request), Millis> {
+    loop {
+        let (topic, answer) = match machine.next_call(now) {
+            NextCall::Sleep(until) => return Err(until),
+            NextCall::Ask { topic, side, call: Call::Plain(request) } => {
+                return Ok((topic, side, request));
+            }
+            NextCall::Ask { topic, call: Call::Groups { .. }, .. } => {
+                (topic, Answer::Groups(Vec::new()))
+            }
+            NextCall::Ask { topic, .. } => (topic, Answer::Done),
+        };
+        machine.handle_answer(now, &topic, Ok(answer));
+    }
+}
+
 impl World {
     fn new(plan: MirrorPlan, saved: &[FeedState]) -> World {
         let mut world = World {
-            machine: Provisioner::new(Now::default(), Arc::new(plan), saved, 7),
+            machine: Provisioner::new(
+                Now::default(),
+                (Arc::new(plan), &MirrorOptions::default()),
+                saved,
+                &ControlState::default(),
+                7,
+            ),
             up: ModelCluster::default(),
             down: ModelCluster::default(),
             mono: 0,
@@ -251,9 +278,10 @@ impl World {
     /// Answers requests until the provisioner sleeps, and returns its wake-up time.
     fn settle(&mut self) -> Millis {
         for _ in 0..200 {
-            let (side, request) = match self.machine.next(self.now()) {
-                Next::Sleep(until) => return until,
-                Next::Ask { side, request } => (side, request),
+            let now = self.now();
+            let (topic, side, request) = match next_request(&mut self.machine, now) {
+                Err(until) => return until,
+                Ok(next) => next,
             };
             match &request {
                 Request::Topic { .. } | Request::DescribeTopicOptions => self.look_ups += 1,
@@ -291,7 +319,7 @@ impl World {
                 }
                 (answer, _) => answer,
             };
-            self.machine.answer(self.now(), answer);
+            self.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
             self.collect();
         }
         panic!("the provisioner never sleeps: {:?}", self.changes);
@@ -363,7 +391,7 @@ fn a_creation_that_somebody_else_won_is_success() {
     world.up.put("s", "a", 2, 100);
     world.down.streams.insert("copy".into());
     world.fault = Box::new(|_, request| match request {
-        Request::CreateTopic { .. } => Some((true, RequestError::Failed(Failure::Refused(2013)))),
+        Request::CreateTopic { .. } => Some((true, CallError::Failed(Failure::Refused(2013)))),
         _ => None,
     });
     world.settle();
@@ -442,8 +470,8 @@ fn an_unreachable_cluster_is_one_finding_and_one_try_at_a_time() {
         (side == Side::Upstream).then(|| {
             counted.set(counted.get() + 1);
             let why = "connection refused".into();
-            let error = ConnError::Dial { address: "127.0.0.1:8090".into(), why };
-            (false, RequestError::Unreachable(error))
+            let error = ConnFailure::Dial { address: "127.0.0.1:8090".into(), why };
+            (false, CallError::Unreachable(error))
         })
     });
     world.run(Duration::from_secs(60));
@@ -470,7 +498,7 @@ fn a_refused_creation_names_the_servers_words_and_blocks_no_other_topic() {
     world.up.put("s", "b", 1, 100);
     world.fault = Box::new(|_, request| match request {
         Request::CreateTopic { topic, .. } if &**topic == "a" => {
-            Some((false, RequestError::Failed(Failure::Refused(4042))))
+            Some((false, CallError::Failed(Failure::Refused(4042))))
         }
         _ => None,
     });
@@ -510,10 +538,11 @@ fn what_was_decided_before_a_rest_is_decided_anew_behind_it() {
     world.down.put("copy", "a", 1, 200);
     // Upstream, then the destination's nodes and topic: the next would add three partitions.
     for _ in 0..3 {
-        let Next::Ask { side, request } = world.machine.next(world.now()) else { panic!("asleep") };
+        let now = world.now();
+        let (topic, side, request) = next_request(&mut world.machine, now).expect("not asleep");
         let target = if side == Side::Upstream { &mut world.up } else { &mut world.down };
         let answer = target.apply(&request, 0);
-        world.machine.answer(world.now(), answer);
+        world.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
     }
     world.machine.rest(world.now(), true);
     world.run(Duration::from_secs(60));

@@ -437,7 +437,7 @@ impl ProvisionedTopic {
     /// Stops provisioning the topic until the operator restarts the source.
     pub fn end(&mut self, reason: Reason, detail: String, now: Now) {
         self.step = ProvisionStep::Ended;
-        self.condition.update(reason, detail, now);
+        self.condition.update((reason, detail).into(), now);
     }
 
     /// Whether `info` describes the upstream topic itself.

@@ -16,11 +16,11 @@ fn source() -> SourceKey {
 }
 
 fn full_file() -> StateFile {
-    format::decode_up_to_version(format::LATEST_VERSION, FULL_FILE, "").unwrap()
+    format::decode(FULL_FILE, "").unwrap()
 }
 
 fn entries() -> Vec<FeedState> {
-    full_file().state.feeds
+    full_file().feeds
 }
 
 fn topic() -> TopicPair {
@@ -60,13 +60,13 @@ fn control() -> ControlState {
 
 fn files_of(files: &[StateFile], control: &ControlState) -> StateFiles {
     let mut all = StateFiles::default();
-    files.iter().for_each(|it| all.add("orders", it.state.shard, "x".into(), Ok(&it.encode())));
+    files.iter().for_each(|it| all.add("orders", it.shard, "x".into(), Ok(&it.encode())));
     all.add_control("orders", "x".into(), Ok(&control.encode()));
     all
 }
 
 fn shard_file(shard: u16, feeds: Vec<FeedState>) -> StateFile {
-    StateFile::new(SourceState { shard, feeds, ..no_entries(&source(), 77) }, [])
+    StateFile { shard, feeds, ..no_entries(&source(), 77) }
 }
 
 /// The units, and the files that their encoded records amount to.
@@ -110,7 +110,7 @@ fn each_tagged_fact_has_a_key_of_its_own() {
 #[test]
 fn a_routed_source_keeps_its_slots_snapshots_and_checkpoints_in_one_record() {
     let mut file = full_file();
-    file.state.feeds.clear();
+    file.feeds.clear();
     assert!(!file.snapshots.is_empty() && !file.opaque_entries.is_empty());
     let files = files_of(&[file], &ControlState::default());
     let (units, joined) = through_etcd(&files);
@@ -166,8 +166,8 @@ fn damage_is_refused_and_noise_never_panics() {
 #[test]
 fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
     let mut file = full_file();
-    file.state.shard = 3;
-    file.state.feeds = Vec::new();
+    file.shard = 3;
+    file.feeds = Vec::new();
     let mut files = StateFiles::default();
     Record { file: Some(file), ..Record::default() }.add_to(&source(), &mut files);
     assert_eq!(files.usable().count(), 1);
@@ -175,12 +175,12 @@ fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
 
 #[test]
 fn a_backlog_and_a_witness_follow_the_record_of_its_partition() {
-    let state = shard_file(0, entries()).state;
+    let state = shard_file(0, entries());
     let acks = BalancedAcks::default();
     let witness = Witness { start: 7, ..Witness::default() };
     let log = SavedLog { backlog_end: Some(5000), witness };
     let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, log)));
-    let files = files_of(&[StateFile::new(state, saved)], &control());
+    let files = files_of(&[state.with_routed(saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
     assert!(entries().iter().all(|entry| joined.log_of(entry) == log));
 }
@@ -191,10 +191,10 @@ fn the_acks_of_a_balanced_mirror_follow_the_record_of_their_partition() {
     let span =
         AckedSpan { first_upstream_offset: 1, last_offset: 2, len: 3, fingerprint: 4, acked_at: 5 };
     acks.record(6, span);
-    let state = shard_file(0, entries()).state;
+    let state = shard_file(0, entries());
     let saved =
         SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, SavedLog::default())));
-    let files = files_of(&[StateFile::new(state, saved)], &control());
+    let files = files_of(&[state.with_routed(saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
     assert!(entries().iter().all(|entry| joined.of(entry) == acks));
 

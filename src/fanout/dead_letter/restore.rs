@@ -122,7 +122,7 @@ impl LetterRestorer {
 fn tableless_route(plan: Arc<DeliveryPlan>) -> BoundRoute {
     let routing = &plan.routing;
     let mut destinations = Destinations::new(routing.admission.max_destinations, routing.breaker);
-    let route = Router::with_plan(plan, &mut destinations).bind(&mut destinations, "", "", &[]);
+    let route = Router::new(plan, &mut destinations).bind(&mut destinations, "", "", &[]);
     route.expect("only a table that had columns can lose one")
 }
 

@@ -125,7 +125,7 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         );
         let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
         let plan = &config.routed[0].delivery;
-        let route = Producer::with_plan(plan.clone()).bind("", "", &[]).unwrap();
+        let route = Producer::new(plan.clone()).bind("", "", &[]).unwrap();
         let mut request = Vec::new();
         let mut headers = Vec::new();
         encode_header(&mut request, "x-kind", "login");

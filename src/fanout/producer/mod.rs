@@ -39,7 +39,7 @@ use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
 pub(crate) use self::snapshot::{DeliveryObstacle, DeliveryProblem};
-pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
+pub use self::snapshot::{DestinationReport, Latency, ProducerCounters};
 pub(crate) use self::topics::FOLLOWER_PATIENCE;
 use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
 use self::window::SendWindow;
@@ -84,7 +84,7 @@ pub struct Producer {
 }
 
 impl Producer {
-    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>) -> Producer {
+    pub(crate) fn new(plan: Arc<DeliveryPlan>) -> Producer {
         let routing = &plan.routing;
         let admission = &routing.admission;
         let mut destinations = Destinations::new(admission.max_destinations, routing.breaker);
@@ -101,7 +101,7 @@ impl Producer {
             by_id: routing.partition_key_encoding == KeyEncoding::PartitionId,
         };
         Producer {
-            router: Router::with_plan(plan.clone(), &mut destinations),
+            router: Router::new(plan.clone(), &mut destinations),
             places: Places::new(&destinations),
             destinations,
             open_batch: Groups::new(max_bytes, concurrent == 1).growing_to(max_grown_bytes),
@@ -159,11 +159,6 @@ impl Producer {
     /// a table lacks one later.
     pub(crate) fn forget_routing_columns(&mut self, schema: &str) {
         self.router.forget_routing_columns(schema);
-    }
-
-    /// Routes a row. The caller then adds it, unless it is dropped.
-    pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
-        self.router.route(&mut self.destinations, bound, row)
     }
 
     /// The fast path of [`Producer::route`]. It returns the row's destination and partition if the
@@ -631,7 +626,7 @@ impl Producer {
     }
 
     /// The state of every destination.
-    pub fn destinations(&self) -> Vec<DestinationSnapshot> {
+    pub fn destinations(&self) -> Vec<DestinationReport> {
         DestinationView::for_all_destinations(&self.destinations, &self.queues)
             .map(DestinationView::status_report)
             .collect()

@@ -16,7 +16,7 @@ use crate::fanout::transform::UNREADABLE_PAYLOAD_REASON;
 
 /// The state of one destination, as status shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DestinationSnapshot {
+pub struct DestinationReport {
     /// The stream and topic.
     pub topic: TopicName,
     /// The topic's partition count, once it has been looked up.
@@ -81,18 +81,6 @@ impl Latency {
     }
 }
 
-/// A problem that keeps messages from their destination.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DestinationError {
-    /// The problem's code: the name of a [`Reason`], `no_destination`, `waiting_destination`,
-    /// `not_durable` or `destination_lost_tail`.
-    pub reason: &'static str,
-    /// The destination. The names are empty for messages that have none.
-    pub topic: TopicName,
-    /// The error text.
-    pub detail: String,
-}
-
 /// Why messages are not at their destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryObstacle {
@@ -122,7 +110,7 @@ impl DeliveryObstacle {
     }
 }
 
-/// The successor of [`DestinationError`], whose reason is a word.
+/// What holds the messages of one destination up.
 #[derive(Debug)]
 pub(crate) struct DeliveryProblem {
     pub obstacle: DeliveryObstacle,
@@ -152,7 +140,7 @@ impl<'a> DestinationView<'a> {
         })
     }
 
-    pub fn status_report(self) -> DestinationSnapshot {
+    pub fn status_report(self) -> DestinationReport {
         let entry = self.entry;
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
         let usual = match entry.standing {
@@ -163,7 +151,7 @@ impl<'a> DestinationView<'a> {
             Standing::Live if entry.is_restored && held_groups == 0 => "idle",
             Standing::Live => "preparing",
         };
-        DestinationSnapshot {
+        DestinationReport {
             topic: entry.topic.clone(),
             partitions: entry.partitions(),
             state: self.obstacle().map_or(usual, DeliveryObstacle::as_str),

@@ -8,9 +8,9 @@ mod removals;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::config::CapturePlan;
+use crate::config::DeliveryPlan;
 use crate::fanout::admission::dead_letter_headers;
-use crate::fanout::fixture::{plan, routed, row};
+use crate::fanout::fixture::{plan, route, routed, row};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 use crate::iggy_wire::{OptionInfo, Relay, Request, SendTo, TopicInfo, TopicOption};
@@ -38,7 +38,7 @@ struct World {
 }
 
 impl World {
-    fn new(plan: &Arc<CapturePlan>) -> World {
+    fn new(plan: &Arc<DeliveryPlan>) -> World {
         let mut producer = Producer::new(plan.clone());
         let bound = producer.bind("public", "events", &COLUMNS).unwrap();
         let durable = TopicOption { key: "durability".into(), value: "persisted".into() };
@@ -61,7 +61,12 @@ impl World {
 
     /// Routes and writes a row, and returns the routing result.
     fn write(&mut self, id: u128, texts: &[Option<&str>]) -> Routed {
-        let routed = self.producer.route(&self.bound, &row(texts));
+        let routed = route(
+            &mut self.producer.router,
+            &mut self.producer.destinations,
+            &self.bound,
+            &row(texts),
+        );
         let (dest, choice, letter) = match routed {
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, _) => {
                 (dest, choice, None)
@@ -173,8 +178,11 @@ impl World {
     }
 
     fn reasons(&self) -> Vec<(&'static str, String)> {
-        let troubles = self.producer.troubles(self.now);
-        troubles.into_iter().map(|trouble| (trouble.reason, trouble.topic.to_string())).collect()
+        let troubles = self.producer.delivery_problems(self.now);
+        troubles
+            .into_iter()
+            .map(|trouble| (trouble.obstacle.as_str(), trouble.topic.to_string()))
+            .collect()
     }
 
     fn told(&mut self) -> String {
@@ -284,7 +292,7 @@ fn a_topic_that_cannot_be_made_waits_with_its_cause() {
     world.batch(&[(1, "a")]);
     world.run();
     assert_eq!(world.reasons(), [("waiting_destination", "s/a".to_owned())]);
-    let trouble = world.producer.troubles(world.now).remove(0);
+    let trouble = world.producer.delivery_problems(world.now).remove(0);
     assert!(trouble.detail.contains("lacks manage_topics on stream s"), "{}", trouble.detail);
     world.later(4);
     assert_eq!(world.reasons(), [("circuit_open", "s/a".to_owned())]);
@@ -420,7 +428,7 @@ fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
     world.producer.name_kept(dest, || "row 2 of transaction 7".to_owned());
     let batch = world.batch(&[(3, "a")]);
     world.run();
-    let detail = world.producer.troubles(world.now).remove(0).detail;
+    let detail = world.producer.delivery_problems(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 1 of transaction 7");
     let held = world.producer.pending_bytes();
     assert!(held > 0 && held < 1_000, "two messages, not the room around them: {held}");
@@ -432,10 +440,10 @@ fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
         world.producer.name_kept(dest, || row.to_owned());
         world.batch(&[]);
     }
-    let detail = world.producer.troubles(world.now).remove(0).detail;
+    let detail = world.producer.delivery_problems(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 5 of transaction 8");
     world.producer.abandon(world.now, batch + 1);
-    let detail = world.producer.troubles(world.now).remove(0).detail;
+    let detail = world.producer.delivery_problems(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 1 of transaction 9");
 }
 
@@ -456,7 +464,7 @@ fn a_message_that_fits_no_frame_is_rejected_before_sending() {
     world.producer.close(world.now);
     world.run();
     assert_eq!((world.ids("s/t"), world.reasons()), (vec![1], vec![("too_large", "s/t".into())]));
-    let detail = world.producer.troubles(world.now).remove(0).detail;
+    let detail = world.producer.delivery_problems(world.now).remove(0).detail;
     let named = "; the first that waits is row 9";
     assert!(detail.starts_with("a message of ") && detail.ends_with(named), "{detail}");
     let drop = "[sources.shop.routing.admission]\non_admission_failure = \"drop\"";

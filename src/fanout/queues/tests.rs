@@ -10,7 +10,7 @@ use super::*;
 use crate::config::BreakerPlan;
 use crate::fanout::admission::Disposition;
 use crate::fanout::ensure::TopicFacts;
-use crate::fanout::group::{Group, Target};
+use crate::fanout::group::{GroupTarget, MessageGroup};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 
@@ -54,9 +54,9 @@ impl World {
     /// A batch of one group for each of these: destination, partition, message ids.
     fn submit(&mut self, groups: &[(DestId, u32, &[u128])]) -> u64 {
         let group = |(dest, partition, ids): &(DestId, u32, &[u128])| {
-            batch_group(*dest, Target::Partition(*partition), ids)
+            batch_group(*dest, GroupTarget::Partition(*partition), ids)
         };
-        self.queues.submit(self.now, &self.destinations, groups.iter().map(group).collect())
+        self.queues.submit_batch(self.now, &self.destinations, groups.iter().map(group).collect())
     }
 
     fn next(&mut self) -> Option<Send> {
@@ -89,12 +89,12 @@ fn facts(partitions: u32) -> Option<TopicFacts> {
     Some(TopicFacts { partitions, created_at: 1, not_durable: None })
 }
 
-fn batch_group(dest: DestId, target: Target, ids: &[u128]) -> Group {
+fn batch_group(dest: DestId, target: GroupTarget, ids: &[u128]) -> MessageGroup {
     let mut batch = BatchBuilder::default();
     for id in ids {
         batch.add(*id, 1_000, usize::MAX, copy_of(b"payload", b"")).unwrap();
     }
-    Group { dest, target, content: Content::Batch(batch) }
+    MessageGroup { dest, target, content: Content::Batch(batch) }
 }
 
 fn ids(relay: &Relay) -> Vec<u128> {
@@ -265,10 +265,10 @@ fn what_waits_for_its_topic_falls_apart_by_its_wishes() {
     world.destinations.at_mut(A).facts = None;
     let hash = |partition: u32| PartitionRequest::Hash(partition + 4);
     let requests = vec![hash(0), hash(1), PartitionRequest::Balanced, hash(0)];
-    let first = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
-    let second = batch_group(A, Target::Later(vec![hash(1)]), &[5]);
-    world.queues.submit(world.now, &world.destinations, vec![first]);
-    world.queues.submit(world.now, &world.destinations, vec![second]);
+    let first = batch_group(A, GroupTarget::Later(requests), &[1, 2, 3, 4]);
+    let second = batch_group(A, GroupTarget::Later(vec![hash(1)]), &[5]);
+    world.queues.submit_batch(world.now, &world.destinations, vec![first]);
+    world.queues.submit_batch(world.now, &world.destinations, vec![second]);
     assert!(world.next().is_none() && world.queues.waits_for(A));
     world.destinations.at_mut(A).facts = facts(2);
     world.destinations.at_mut(A).turn = 1;
@@ -293,8 +293,8 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
             PartitionRequest::Id(NOWHERE),
             PartitionRequest::Id(0),
         ];
-        let group = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
-        world.queues.submit(world.now, &world.destinations, vec![group]);
+        let group = batch_group(A, GroupTarget::Later(requests), &[1, 2, 3, 4]);
+        world.queues.submit_batch(world.now, &world.destinations, vec![group]);
         world.destinations.at_mut(A).facts = facts(2);
         world.queues.resolved(world.now, &world.destinations, A);
         let (queue, sent) = world.sent();
@@ -314,7 +314,7 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
     let given = world.queues.take_outside();
     assert_eq!(given.len(), 2);
     let dest = B;
-    let letter = batch_group(B, Target::Partition(0), &[3]);
+    let letter = batch_group(B, GroupTarget::Partition(0), &[3]);
     let Content::Batch(letter) = letter.content else { panic!("messages") };
     world.queues.settle_outside(world.now, &world.destinations, &given[0], None);
     world.queues.settle_outside(world.now, &world.destinations, &given[1], Some((dest, letter)));
@@ -327,10 +327,13 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
 #[test]
 fn a_stone_holds_its_lane_and_no_other() {
     let mut world = World::new(settings());
-    let blocker =
-        Group { dest: A, target: Target::Partition(0), content: Content::Stone(Reason::TooLarge) };
+    let blocker = MessageGroup {
+        dest: A,
+        target: GroupTarget::Partition(0),
+        content: Content::Stone(Reason::TooLarge),
+    };
     world.submit(&[(A, 0, &[1])]);
-    world.queues.submit(world.now, &world.destinations, vec![blocker]);
+    world.queues.submit_batch(world.now, &world.destinations, vec![blocker]);
     world.submit(&[(A, 0, &[2]), (A, 1, &[3])]);
     let (first, sent) = world.sent();
     assert_eq!(sent, [1], "what came before it goes, alone");
@@ -408,8 +411,8 @@ fn what_is_given_up_leaves_a_send_that_it_shares_with_later_batches() {
 fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn() {
     let mut world = World::new(QueueOptions { concurrent: 1, ..settings() });
     world.destinations.at_mut(A).facts = None;
-    let later = Target::Later(vec![PartitionRequest::Hash(0), PartitionRequest::Hash(1)]);
-    world.queues.submit(world.now, &world.destinations, vec![batch_group(A, later, &[1, 2])]);
+    let later = GroupTarget::Later(vec![PartitionRequest::Hash(0), PartitionRequest::Hash(1)]);
+    world.queues.submit_batch(world.now, &world.destinations, vec![batch_group(A, later, &[1, 2])]);
     world.submit(&[(B, 0, &[3])]);
     assert!(world.next().is_none());
     world.destinations.at_mut(A).facts = facts(4);
@@ -536,9 +539,12 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
         }
         // These rows were written before the new count was known, and while no count was known.
         world.submit(&[(A, 3, &[6])]);
-        let later =
-            batch_group(A, Target::Later(vec![PartitionRequest::Hash(count * 4 + now_to)]), &[7]);
-        world.queues.submit(world.now, &world.destinations, vec![later]);
+        let later = batch_group(
+            A,
+            GroupTarget::Later(vec![PartitionRequest::Hash(count * 4 + now_to)]),
+            &[7],
+        );
+        world.queues.submit_batch(world.now, &world.destinations, vec![later]);
         world.destinations.at_mut(A).facts = facts(count);
         world.queues.resolved(world.now, &world.destinations, A);
         world.submit(&[(A, now_to, &[8])]);

@@ -305,20 +305,4 @@ impl BoundRoute {
             _ => Stripped::default(),
         }
     }
-
-    /// The stream and topic that a rule of `topic_column` or `stream_column` takes from a row.
-    pub(crate) fn names_in_row<'r>(
-        &'r self,
-        rule: &'r Rule,
-        row: &'r impl Columns,
-    ) -> Option<(&'r [u8], &'r [u8])> {
-        let destination = rule.destination.as_ref()?;
-        let [stream, topic] = [&destination.stream, &destination.topic].map(|template| {
-            match template.as_single_piece()? {
-                TemplatePiece::Text(text) => Some(text.as_bytes()),
-                TemplatePiece::Value(value) => row.text(self.table.column(value)?.index),
-            }
-        });
-        stream.zip(topic)
-    }
 }

@@ -261,7 +261,7 @@ fn transcript(seed: u64) -> String {
         [(); 2].map(|()| configuration(rng, has_tables));
     let _ = writeln!(log, "replayed under\n{later_text}");
     let mut restorers = [&plan, &later_plan].map(|it| (LetterRestorer::new(it), it.clone()));
-    let mut producer = Producer::with_plan(plan.clone());
+    let mut producer = Producer::new(plan.clone());
     for _ in 0..30 {
         append(rng, &mut BatchWriter::new(&mut producer, usize::MAX, false), &plan, &mut log);
         for group in producer.open_batch.close_batch() {

@@ -1,8 +1,8 @@
 //! Routing of single rows.
 
 use super::*;
-use crate::config::CapturePlan;
-use crate::fanout::fixture::{Row, plan, routed, row};
+use crate::config::DeliveryPlan;
+use crate::fanout::fixture::{Row, plan, route, routed, row};
 use crate::fanout::partition::{NOWHERE, hash};
 
 const COLUMNS: [(&str, bool); 4] =
@@ -15,11 +15,11 @@ struct World {
 }
 
 impl World {
-    fn new(plan: &Arc<CapturePlan>) -> World {
+    fn new(plan: &Arc<DeliveryPlan>) -> World {
         World::of(plan, "events")
     }
 
-    fn of(plan: &Arc<CapturePlan>, name: &str) -> World {
+    fn of(plan: &Arc<DeliveryPlan>, name: &str) -> World {
         let routing = &plan.routing;
         let mut table = Destinations::new(routing.admission.max_destinations, routing.breaker);
         let mut router = Router::new(plan.clone(), &mut table);
@@ -30,7 +30,7 @@ impl World {
     fn send(&mut self, row: &Row<'_>) -> Routed {
         let counters = *self.router.counters();
         let settled = self.router.settled(&self.table, &self.bound, row);
-        let routed = self.router.route(&mut self.table, &self.bound, row);
+        let routed = route(&mut self.router, &mut self.table, &self.bound, row);
         let expected = match routed {
             Routed::Destination(dest, KeyChoice::Partition(partition)) => Some((dest, partition)),
             _ => None,
@@ -191,7 +191,8 @@ fn a_dead_letter_names_what_its_row_was_meant_for() {
                     \"public.orders\" = { stream = \"commerce\", topic = \"orders\" }";
     let meant = |world: &World, topic, stream| {
         let row = row(&[Some("1"), topic, stream, None]);
-        let (stream, topic) = world.router.meant(&world.bound, &row);
+        let choice = world.bound.choose_by_keys(&row);
+        let (stream, topic) = world.router.names(world.bound.intent(choice.as_ref(), None, &row));
         format!("{}|{}", String::from_utf8_lossy(stream), String::from_utf8_lossy(topic))
     };
     let events = World::new(&routed(by_table));
@@ -429,7 +430,7 @@ fn a_blank_value_is_like_null_unless_a_policy_takes_it() {
 
         let to = TopicName::new("eu", blank);
         let own = world.router.bind_to_named_destination(&mut world.table, &to, None);
-        let routed = world.router.route(&mut world.table, &own, &row(&values));
+        let routed = route(&mut world.router, &mut world.table, &own, &row(&values));
         assert_eq!(world.name(routed), "default/unknown");
 
         assert_eq!(dropping.send(&row(&values)), Routed::Dropped(Some(Reason::InvalidName)));

@@ -10,7 +10,7 @@ use crate::config::{DeliveryPlan, RoutedPlan, Sample, TableName};
 use crate::fanout::admission::Disposition;
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer};
 use crate::fanout::ensure::TopicFacts;
-use crate::fanout::explain::Explained;
+use crate::fanout::explain::Explanation;
 use crate::fanout::group::Content;
 use crate::fanout::partition;
 use crate::fanout::producer::Producer;
@@ -45,16 +45,16 @@ fn outbox() -> String {
 }
 
 /// Each message as its rule's number and its destination, or else its verdict.
-fn shown(messages: &[Explained]) -> String {
-    let show = |it: &Explained| {
-        let to = it.explanation.destination.as_ref().filter(|_| it.explanation.verdict == "send");
-        let to = to.map_or(it.explanation.verdict.to_owned(), ToString::to_string);
+fn shown(messages: &[Explanation]) -> String {
+    let show = |it: &Explanation| {
+        let to = it.destination.as_ref().filter(|_| it.verdict == "send");
+        let to = to.map_or(it.verdict.to_owned(), ToString::to_string);
         format!("{} {to}", it.rule.unwrap_or(0))
     };
     Vec::from_iter(messages.iter().map(show)).join(", ")
 }
 
-fn of_row(plan: &RoutedPlan, table: &str, operation: &'static str, row: &str) -> Vec<Explained> {
+fn of_row(plan: &RoutedPlan, table: &str, operation: &'static str, row: &str) -> Vec<Explanation> {
     let (table, row) = (TableName::parse(table).ok(), Some(row.to_owned()));
     explain(plan, &Sample { table, row, operation: Some(operation), ..Sample::default() }).unwrap()
 }
@@ -82,7 +82,7 @@ fn the_first_rule_that_matches_decides() {
     ] {
         assert_eq!(shown(&event(kind, tenant, total)), expected, "{kind} {tenant} {total}");
     }
-    let partition = event(r#""login""#, "7", "1")[0].explanation.partition;
+    let partition = event(r#""login""#, "7", "1")[0].partition;
     assert_eq!(partition, Some(partition::hash(b"u7") % 1000));
 }
 
@@ -207,7 +207,7 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
         "[[rules]]\nwhen = { 'column.kind' = 'debug' }\ndrop = true\n\
          [[rules]]\ntopic = 'no.{column.kind}'\npartition_key = 'column.user'",
     );
-    let mut producer = Producer::with_plan(plan);
+    let mut producer = Producer::new(plan);
     let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
     let route = writer.bind_table_route("public", "events", &[("kind", false), ("user", true)]);
     let route = route.unwrap();
@@ -254,7 +254,7 @@ fn the_quick_path_for_columns_agrees_with_the_general_one() {
          [[rules]]\nwhen = { 'column.user' = 'u*' }\ntopic = 'e.{column.kind}'\n\
          partition_key = 'column.user'",
     );
-    let mut producer = Producer::with_plan(plan.delivery);
+    let mut producer = Producer::new(plan.delivery);
     let routes = [["kind", "user"], ["user", "kind"]].map(|columns| {
         producer.bind("public", "events", &columns.map(|name| (name, false))).unwrap()
     });
@@ -290,7 +290,7 @@ fn a_truncate_that_a_rule_drops_reaches_the_topics_of_its_table_transformed() {
         "[[rules]]\nwhen = { 'column.kind' = 'order' }\ntopic = 'orders'\n[[rules]]\ndrop = true\n\
          [sources.x.transforms.add_fields]\nfields = [{ key = 'n', value.static = 1 }]",
     );
-    let mut producer = Producer::with_plan(plan.delivery);
+    let mut producer = Producer::new(plan.delivery);
     let route = producer.bind("public", "events", &[("kind", false)]).unwrap();
     let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
     let Ok(()) = writer.append_to_every_partition(&route, OutboxRow(["", ""]));
@@ -305,7 +305,7 @@ fn a_truncate_that_a_rule_drops_reaches_the_topics_of_its_table_transformed() {
 fn a_message_that_is_too_large_to_read_is_dropped_if_its_payload_does_not_matter() {
     for (when, expected) in [("path", Disposition::Drop), ("'field.a'", Disposition::Keep)] {
         let plan = file_source(&format!("[[rules]]\nwhen.{when} = 'is_null'\ndrop = true"));
-        let mut producer = Producer::with_plan(plan);
+        let mut producer = Producer::new(plan);
         let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
         let route = writer.bind_tableless_route();
         let fate = writer.refuse_oversized_unrouted(&route, OutboxRow(["", ""]), 1 << 30);

@@ -76,7 +76,7 @@ impl Rig {
         );
         let config = Config::parse(&text, "t.toml", &SystemSecrets);
         let plan = config.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0).delivery;
-        let mut producer = Producer::with_plan(plan);
+        let mut producer = Producer::new(plan);
         Rig { route: producer.bind("", "", &[]).unwrap(), producer }
     }
 
@@ -315,7 +315,7 @@ fn a_message_too_large_to_route_follows_the_admission_policy() {
                 assert_eq!(rig.producer.open_messages(), written, "{policy}");
             }
             rig.producer.close(Default::default());
-            assert_eq!(rig.producer.troubles(Default::default()).len(), held, "{policy}");
+            assert_eq!(rig.producer.delivery_problems(Default::default()).len(), held, "{policy}");
         }
     }
 }

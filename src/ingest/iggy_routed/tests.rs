@@ -54,7 +54,7 @@ impl Rig {
         let plan = parse_routed_mirror(&keys).unwrap();
         let mut rig = Rig {
             source: RoutedMirror::new(plan.mirror().unwrap().clone(), None).unwrap(),
-            producer: Producer::with_plan(plan.delivery.clone()),
+            producer: Producer::new(plan.delivery.clone()),
             plan,
             logs: vec![Log::default(); partitions],
             created_at: 1,
@@ -279,7 +279,7 @@ impl Rig {
             source.stop(cx, Stop::Suspend);
         });
         self.pending.clear();
-        self.producer = Producer::with_plan(self.plan.delivery.clone());
+        self.producer = Producer::new(self.plan.delivery.clone());
         self.is_saving = false;
         self.call(|source, cx| source.start(cx)).unwrap();
     }

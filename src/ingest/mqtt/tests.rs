@@ -30,7 +30,7 @@ impl Rig {
     fn new(keys: &str, saved: Option<&Checkpoint>) -> Rig {
         let (plan, delivery) = parse_mqtt(&format!("{KEYS}{keys}")).unwrap();
         let source = Mqtt::new(plan, saved).unwrap();
-        let producer = Producer::with_plan(delivery);
+        let producer = Producer::new(delivery);
         Rig { source, producer, now: Now::default(), actions: Vec::new() }
     }
 

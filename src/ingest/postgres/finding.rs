@@ -26,7 +26,7 @@ pub enum Level {
 
 /// One finding of set-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
+pub struct Finding {
     /// A stable code for programs, such as `slot_lost`.
     pub code: &'static str,
     /// The severity.
@@ -41,18 +41,11 @@ pub(crate) struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_sentence(f, [&self.found, &self.wanted, &self.fix.to_string()])
+        let fix = self.fix.to_string();
+        let parts = [("", &self.found), ("; expected ", &self.wanted), (TO_DO, &fix)];
+        let mut parts = parts.into_iter().filter(|(_, text)| !text.is_empty());
+        parts.try_for_each(|(words, text)| write!(f, "{words}{text}"))
     }
-}
-
-/// Writes what was found, what was expected and what to do, without the parts that are empty.
-pub(crate) fn write_sentence(
-    f: &mut fmt::Formatter<'_>,
-    [found, wanted, fix]: [&str; 3],
-) -> fmt::Result {
-    let parts = [("", found), ("; expected ", wanted), (TO_DO, fix)];
-    let mut parts = parts.into_iter().filter(|(_, text)| !text.is_empty());
-    parts.try_for_each(|(words, text)| write!(f, "{words}{text}"))
 }
 
 impl Finding {

@@ -43,7 +43,7 @@ impl ProposedChange {
 
 /// The remedies for a finding, with the best first. A plain text converts to a single remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fix(Vec<ProposedChange>);
+pub struct Fix(Vec<ProposedChange>);
 
 impl Fix {
     fn of(change: Change, text: impl Into<String>) -> Fix {

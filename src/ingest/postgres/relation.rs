@@ -126,7 +126,7 @@ pub struct Relations {
 
 impl Relations {
     /// Creates an empty set.
-    pub(crate) fn of(tables: TableSelection, snake_case: bool) -> Relations {
+    pub fn new(tables: TableSelection, snake_case: bool) -> Relations {
         Relations {
             tables,
             snake_case,

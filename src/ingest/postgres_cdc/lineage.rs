@@ -13,9 +13,6 @@ use hashbrown::{HashMap, HashSet};
 use super::schemas::{MAX_TABLES, SchemaInventory};
 use super::test_decoding::TableFact;
 use crate::batch::{CaptureStatus, KnownTable};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::ingest_postgres_cdc_lineage::*;
 use crate::config::{TableName, TableSelection};
 use crate::pg_wire::Lsn;
 

@@ -47,10 +47,7 @@ pub use crate::ingest::postgres::relation::{Relation, RelationColumn};
 pub use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 pub use error::StreamError;
 pub use position::{Position, Timelines, Unfinished};
-pub use setup::{Setup, SetupDone, SetupOptions};
-pub use stream::{Stream, StreamCounters, StreamOptions};
+pub use setup::{Setup, SetupDone, SetupSettings};
+pub use stream::{Stream, StreamCounters, StreamSettings};
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::ingest_postgres_cdc::*;
 pub use crate::ingest::postgres::{envelope, relation, row};

@@ -24,7 +24,6 @@ mod names;
 mod ownership;
 mod publication;
 mod published;
-mod released;
 mod resume;
 mod sql;
 mod step;
@@ -43,11 +42,7 @@ use super::lineage;
 use super::position::{Timelines, config_hash};
 use super::schemas::{SchemaInventory, SchemaSelection, matches_schemas};
 use super::unwritable::{self, UnwritableTable};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, TableName};
-use crate::ingest::postgres::finding;
 use crate::ingest::postgres::relation::Domain;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
@@ -63,21 +58,17 @@ use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use publication::PublicationChange;
 use sql::QueriedTables;
 
-pub use crate::ingest::postgres::finding::Level;
+pub use crate::ingest::postgres::finding::{Finding, Level};
 pub(super) use facts::{read_all, result_set};
 pub(crate) use moves::RowMoves;
 pub(crate) use names::{MissedTable, TableNameQuery};
 pub(super) use ownership::TableOwner;
 pub(super) use publication::is_own_sql;
 pub(super) use published::{IS_COLUMN_SENT, published_tables};
-pub use released::{
-    Finding, Missed, Refusal, StreamFailure, of_notice, of_passing_login, of_stream_error,
-};
 pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
 pub(super) use sql::{LOCK_TIMEOUT, WAL_END, name_row};
-pub(crate) use step::SetupSettings;
-pub use step::{QueryRequest, RoutedBy, Session, SetupDone, Step};
+pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupSettings, Step};
 pub use trouble::Poison;
 pub(crate) use trouble::{of_encoding_error, of_lasting_error, of_skipped_changes};
 pub(super) use validate::few;
@@ -107,18 +98,18 @@ pub struct Setup {
     column_check: ColumnCheck,
     /// The cluster that the column history belongs to, if a reset has forgotten the position.
     forgotten_system_id: Option<u64>,
-    findings: Vec<finding::Finding>,
+    findings: Vec<Finding>,
     gap: Option<Gap>,
     waited: Duration,
     looks: u32,
 }
 
-type StepResult = Result<Step, finding::Finding>;
+type StepResult = Result<Step, Finding>;
 type SetupAnswer = Result<Vec<Rows>, ServerError>;
 
 impl Setup {
     /// Creates the state machine. Start it with [`Setup::begin`].
-    pub(crate) fn of(options: SetupSettings) -> Setup {
+    pub fn new(options: SetupSettings) -> Setup {
         Setup {
             options,
             moves: None,
@@ -200,15 +191,6 @@ impl Setup {
         std::mem::take(&mut self.column_check.tables)
     }
 
-    /// The findings of [`Step::Checked`] or [`Step::Refused`], each with its list of remedies.
-    pub(crate) fn take_findings(&mut self) -> Vec<finding::Finding> {
-        std::mem::take(&mut self.findings)
-    }
-
-    fn released_findings(&self) -> Vec<Finding> {
-        self.findings.iter().cloned().map(Finding::from).collect()
-    }
-
     /// The first query.
     pub fn begin(&mut self) -> Step {
         self.ask(SetupState::Server)
@@ -261,7 +243,7 @@ impl Setup {
             Err(error) if self.state == SetupState::AlterPublication => {
                 return self.on_altered(Some(error));
             }
-            Err(error) => return Err(finding::Finding::of_error(self.state.doing(), &error)),
+            Err(error) => return Err(Finding::of_error(self.state.doing(), &error)),
         };
         match self.state {
             SetupState::Server => self.on_server(&rows),
@@ -306,7 +288,7 @@ impl Setup {
         let current = self.timelines.current();
         self.timelines = Timelines::new(current, &forks).map_err(|error| {
             let fix = "see the server's log";
-            finding::Finding::refusal("timeline_history", error.to_string(), "", fix)
+            Finding::refusal("timeline_history", error.to_string(), "", fix)
         })?;
         self.compare()
     }
@@ -322,7 +304,7 @@ impl Setup {
         };
         let fix = "put its .history file back into pg_wal";
         let wanted = "a history that shows where earlier timelines ended";
-        let finding = finding::Finding::new(level, "timeline_history", found, wanted, fix);
+        let finding = Finding::new(level, "timeline_history", found, wanted, fix);
         self.note([finding])?;
         self.compare()
     }
@@ -360,7 +342,7 @@ impl Setup {
         self.note(found)?;
         match active {
             Some(finding) if self.options.check => {
-                self.findings.push(finding::Finding { level: Level::Info, ..finding })
+                self.findings.push(Finding { level: Level::Info, ..finding })
             }
             Some(finding) if self.waited >= limit => return Err(finding),
             Some(finding) => return Ok(self.wait(finding.to_string())),
@@ -552,7 +534,7 @@ impl Setup {
     fn finish(&mut self) -> StepResult {
         self.state = SetupState::Done;
         if self.options.check {
-            return Ok(Step::Checked(self.released_findings()));
+            return Ok(Step::Checked(std::mem::take(&mut self.findings)));
         }
         let confirmed = self.slot.as_ref().and_then(|slot| slot.confirmed);
         let confirmed = confirmed.unwrap_or(Lsn::INVALID);
@@ -606,7 +588,7 @@ impl Setup {
             config_hash: config_hash(&self.options.slot, &publications, decoder, &counted),
             binary: self.options.binary,
             facts,
-            notes: self.released_findings(),
+            notes: std::mem::take(&mut self.findings),
         })))
     }
 
@@ -672,10 +654,7 @@ impl Setup {
     }
 
     /// Records findings. Except in check mode, the first one that prevents a start is the error.
-    fn note(
-        &mut self,
-        findings: impl IntoIterator<Item = finding::Finding>,
-    ) -> Result<(), finding::Finding> {
+    fn note(&mut self, findings: impl IntoIterator<Item = Finding>) -> Result<(), Finding> {
         let known = self.findings.len();
         for finding in findings {
             let finding = self.adapt_to_service(finding);
@@ -689,14 +668,14 @@ impl Setup {
         Ok(())
     }
 
-    fn adapt_to_service(&self, finding: finding::Finding) -> finding::Finding {
+    fn adapt_to_service(&self, finding: Finding) -> Finding {
         match self.server.as_ref().and_then(|server| server.service) {
             Some(service) => service.adapt(finding),
             None => finding,
         }
     }
 
-    fn refuse(&mut self, finding: finding::Finding) -> Step {
+    fn refuse(&mut self, finding: Finding) -> Step {
         let mut finding = self.adapt_to_service(finding);
         self.state = SetupState::Done;
         if self.server.as_ref().is_some_and(|server| server.standby) {
@@ -704,10 +683,9 @@ impl Setup {
         }
         if self.options.check {
             self.findings.push(finding);
-            return Step::Checked(self.released_findings());
+            return Step::Checked(std::mem::take(&mut self.findings));
         }
-        self.findings = vec![finding.clone()];
-        Step::Refused(Refusal(Box::new(finding.into())))
+        Step::Refused(Box::new(finding))
     }
 
     fn pending(&self) -> Step {
@@ -715,9 +693,9 @@ impl Setup {
     }
 }
 
-fn unexpected_answer(error: PgWireError) -> finding::Finding {
+fn unexpected_answer(error: PgWireError) -> Finding {
     let fix = "connect directly to Postgres, not through a connection pooler";
-    finding::Finding::refusal("unexpected_answer", error.to_string(), "", fix)
+    Finding::refusal("unexpected_answer", error.to_string(), "", fix)
 }
 
 /// The states of set-up, each named after the query that it waits for.

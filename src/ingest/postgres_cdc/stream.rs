@@ -23,13 +23,9 @@ use super::position::Position;
 use super::spill::{Replay, ReplayStep, Spool};
 use super::test_decoding::{Lines, TableFact};
 use crate::batch::KnownTable;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::ingest_postgres_cdc_stream::*;
 use crate::config::{Decoder, Operations, TableSelection};
 use crate::ingest::postgres::relation::{Domain, Relations};
 use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
-use crate::ingest::{Mode, Source};
 use crate::pg_wire::pgoutput::{self, LogicalMessageHeader, Message, OldKind, RelationIds, Tuple};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{self, Replication};
@@ -41,7 +37,7 @@ pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
 /// The options for decoding a replication stream.
 #[derive(Clone, Debug)]
-pub(crate) struct StreamSettings {
+pub struct StreamSettings {
     /// The output plugin of the replication slot.
     pub decoder: Decoder,
     /// The tables to capture.
@@ -112,8 +108,8 @@ struct OpenTransaction {
 
 impl Stream {
     /// Creates the state for a connection that starts at `position`.
-    pub(crate) fn of(options: StreamSettings, position: Position) -> Stream {
-        let mut relations = Relations::of(options.tables.clone(), options.snake_case_columns);
+    pub fn new(options: StreamSettings, position: Position) -> Stream {
+        let mut relations = Relations::new(options.tables.clone(), options.snake_case_columns);
         relations.restart(definitions_matchable_by_oid(options.decoder, &options.facts));
         Stream {
             relations,
@@ -606,16 +602,6 @@ impl Stream {
             StreamPhase::Lines { .. } => "inside a test_decoding transaction",
         };
         StreamError::Misplaced { seen, during, expected }
-    }
-}
-
-impl Source for Stream {
-    fn mode(&self) -> Mode {
-        Mode::Cdc
-    }
-
-    fn position(&self) -> u64 {
-        self.start_position.end_lsn.0
     }
 }
 

@@ -260,7 +260,7 @@ fn relation(
     layout: &PolledLayout,
     fields: &[Field<'_>],
 ) -> Result<(Relation, Vec<bool>), SourceError> {
-    let mut relations = Relations::of(TableSelection::all(), plan.snake_case_columns);
+    let mut relations = Relations::new(TableSelection::all(), plan.snake_case_columns);
     let oid = layout.identity.oid;
     let mut drafts = Vec::new();
     let mut is_kept = Vec::new();
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_position_follows_the_version_of_a_row_and_not_its_id() {
-        let mut relations = Relations::of(TableSelection::all(), false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
         relations.define(7, "public", "t", 0, drafts.into_iter()).unwrap();
         let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };

@@ -134,7 +134,7 @@ impl Export<'_> {
             files::set_aside(&self.dir.join(control::file_name(source)), wall().0)?;
         }
         if let Some(mut file) = all.file {
-            file.state.generation = 1 + cache.usable().map(|it| it.generation).max().unwrap_or(0);
+            file.generation = 1 + cache.usable().map(|it| it.generation).max().unwrap_or(0);
             control_file::replace_durably(&self.dir.join(file_name(source, 0)), &file.encode())?;
         }
         control_file::write(self.dir, source, &all.control).map_err(io::Error::other)?;

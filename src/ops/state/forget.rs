@@ -12,7 +12,7 @@ use crate::batch::TopicName;
 use crate::shard::driver::files::{self, FileFaults};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::inspect::FoundFile;
-use crate::statefile::{FeedState, SourceState, StateFiles};
+use crate::statefile::{FeedState, StateFile, StateFiles};
 
 /// The entries to remove.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub struct RemovedEntry {
 #[derive(Debug, Default, PartialEq)]
 pub struct Rewrite {
     /// Files that change.
-    pub states: Vec<SourceState>,
+    pub states: Vec<StateFile>,
     /// The removed entries, in file order.
     pub removed: Vec<RemovedEntry>,
 }
@@ -93,7 +93,7 @@ pub fn plan(
             partition: feed.partition,
             position: feed.position,
         }));
-        rewrite.states.push(SourceState {
+        rewrite.states.push(StateFile {
             generation: state.generation + 1,
             saved_at: now,
             feeds: kept,
@@ -105,7 +105,7 @@ pub fn plan(
 
 /// Removes the partitions of `entries` from `states`, and adds each further file that holds one.
 pub(crate) fn remove(
-    states: &mut Vec<SourceState>,
+    states: &mut Vec<StateFile>,
     files: &[FoundFile],
     entries: &[&FeedState],
     now: u64,
@@ -116,15 +116,14 @@ pub(crate) fn remove(
         let is_listed = states.iter().any(|state| state.shard == file.shard);
         if !is_listed && file.feeds.iter().any(|feed| gone.contains(&key(feed))) {
             let generation = file.generation + 1;
-            states.push(SourceState { generation, saved_at: now, ..file.clone() });
+            states.push(StateFile { generation, saved_at: now, ..file.clone() });
         }
     }
     states.iter_mut().for_each(|state| state.feeds.retain(|feed| !gone.contains(&key(feed))));
 }
 
-/// Writes `states`, with the opaque entries that `found` has in the same files. The caller holds
-/// the directory's lock.
-pub fn write(dir: &Path, found: &StateFiles, states: &[SourceState]) -> Result<(), String> {
+/// Writes `states`. The caller holds the directory's lock.
+pub fn write(dir: &Path, states: &[StateFile]) -> Result<(), String> {
     let dir = files::StateDir::new(dir);
     let faults = FileFaults::default();
     // Epoll is available on every kernel, and is fast enough for a few small files.
@@ -132,7 +131,7 @@ pub fn write(dir: &Path, found: &StateFiles, states: &[SourceState]) -> Result<(
         Runtimes::new(IoDriver::Epoll).build().map_err(|error| error.to_string())?;
     runtime.block_on(async {
         for state in states {
-            let save = dir.begin(&state.source, state.shard, found.rewrite(state));
+            let save = dir.begin(&state.source, state.shard, state.encode());
             files::save(&dir, save, &faults).await.map_err(|error| {
                 format!("{error}; run the same command again before the daemon is started")
             })?;

@@ -19,7 +19,7 @@ use crate::shard::driver::clock::wall;
 use crate::statefile::control::{ControlState, FactKey, FactKind};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::RESET_SHARD;
-use crate::statefile::{SourceState, StateFile, StateFiles};
+use crate::statefile::{StateFile, StateFiles};
 
 /// The state file with the record of a routed source, if it has any state and needs a record.
 /// `files` are those of `source`.
@@ -38,13 +38,13 @@ pub(super) fn record_file(config: &Config, files: &StateFiles, source: &str) -> 
     let mut record = record.unwrap_or_default();
     record.gap = None;
     let state = record::no_entries(&plan.delivery.key, wall().0);
-    Some(StateFile::new(state, [record.encode(0)]))
+    Some(state.with_routed([record.encode(0)]))
 }
 
 /// Writes `file` to the state directory.
 pub(super) fn write(dir: &Path, file: StateFile) -> Result<(), CommandFailure> {
-    let file = StateFile { state: SourceState { shard: RESET_SHARD, ..file.state }, ..file };
-    let path = dir.join(file_name(&file.state.source, RESET_SHARD));
+    let file = StateFile { shard: RESET_SHARD, ..file };
+    let path = dir.join(file_name(&file.source, RESET_SHARD));
     control_file::replace_durably(&path, &file.encode()).map_err(|error| {
         (Exit::State, format!("writing {path:?} failed: {error}; nothing was reset"))
     })

@@ -29,7 +29,7 @@ use crate::shard::driver::clock::wall;
 use crate::statefile::control::{ControlState, FactKind, Recopy, TopicPair};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
-use crate::statefile::{FeedState, SourceState, StateFile, StateFiles};
+use crate::statefile::{FeedState, StateFile, StateFiles};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecopyMode {
@@ -146,7 +146,7 @@ impl RecopyRequest<'_> {
         )])?;
         match &mut store {
             StateStore::Directory(source) => {
-                let path = source.dir.join(file_name(&file.state.source, file.state.shard));
+                let path = source.dir.join(file_name(&file.source, file.shard));
                 control_file::replace_durably(&path, &file.encode())
                     .map_err(|error| (Exit::State, format!("writing {path:?} failed: {error}")))?;
             }
@@ -180,13 +180,10 @@ impl RecopyRequest<'_> {
         let mut delivery = entry.delivery.clone();
         delivery.epoch += 1;
         delivery.counters.resets += 1;
-        let state =
-            SourceState { generation: old.generation + 1, saved_at: wall().0, ..old.clone() };
-        let mut file = StateFile::new(state, [RoutedState { delivery, checkpoint }]);
-        let others = files.opaque(key, old.shard).iter().filter(|other| *other != entry);
-        file.opaque_entries.extend(others.cloned());
-        file.snapshots = files.snapshots(key, old.shard).to_vec();
-        Ok(file)
+        let mut file =
+            StateFile { generation: old.generation + 1, saved_at: wall().0, ..old.clone() };
+        file.opaque_entries.retain(|other| other != entry);
+        Ok(file.with_routed([RoutedState { delivery, checkpoint }]))
     }
 
     /// Stops the source wherever it runs, and returns its files.
@@ -295,7 +292,7 @@ impl TopicRecopy {
         control::write(dir, files, source, &state).map_err(failed)?;
         let mut rewritten = Vec::new();
         forget::remove(&mut rewritten, files, &Vec::from_iter(&self.entries), wall().0);
-        forget::write(dir, files, &rewritten).map_err(failed)?;
+        forget::write(dir, &rewritten).map_err(failed)?;
         let topic = &self.topic.0.to_string();
         for partition in self.orders.keys() {
             state = control::without(state, EntrySelection { topic, partition: Some(*partition) });

@@ -162,7 +162,7 @@ fn reset_some<'a>(
     args.operator.confirm(&question, &lines)?;
     end_import(args, plan)?;
     write_control(args, plan, dir, files, files.control(&args.source))?;
-    forget::write(dir, files, &rewrite.states).map_err(state_stop)?;
+    forget::write(dir, &rewrite.states).map_err(state_stop)?;
     write_control(args, plan, dir, files, kept)?;
     Ok(ResetOutcome::Part { selection, removed: rewrite.removed })
 }

@@ -58,7 +58,7 @@ pub struct Dial {
     pub resolver: Rc<Resolver>,
 }
 
-/// A connection, from its dial to its [`crate::shard::event::Event::ConnDown`].
+/// A connection, from its dial to its [`crate::shard::event::Input::ConnDown`].
 pub struct Conn {
     shared: Rc<ConnState>,
 }
@@ -137,7 +137,7 @@ impl Conn {
     }
 
     /// Sends a request, whose result arrives as an event. See
-    /// [`crate::shard::event::Command::Request`].
+    /// [`crate::shard::event::Output::Request`].
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
         self.shared.with_client(|client, now| {
             client.send_request(now, ticket, request, reply_limit, timeout)

@@ -14,9 +14,7 @@ mod faults;
 mod lock;
 mod owner;
 
-use std::fs;
 use std::future::poll_fn;
-use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -24,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
 
 use monoio::buf::IoBuf;
 use monoio::fs::{File, OpenOptions};
@@ -35,9 +34,6 @@ pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
 use self::owner::DirOwner;
 pub(crate) use self::owner::keep_dir_owner;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_driver_files::*;
 use crate::statefile::format::BLOCK;
 use crate::statefile::inspect::{FoundFile, StateError, parse_file_name};
 use crate::statefile::store::{Errno, Op, Save, SaveError};
@@ -146,7 +142,7 @@ async fn perform_save(
 
 /// Every state file of the directory, in order of name. A file that cannot be used is listed with
 /// its error; `Err` only if the directory itself cannot be read. Blocks.
-pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
+pub fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
     read_state_files_of(dir, |_| true)
 }
 
@@ -337,12 +333,12 @@ unsafe impl IoBuf for AlignedFileBytes {
 mod tests {
     use super::*;
     use crate::batch::{DeltaPiece, TopicName};
-    use crate::statefile::format::{Fault, encode};
-    use crate::statefile::{Counters, FeedState, SourceState};
+    use crate::statefile::format::Fault;
+    use crate::statefile::{Counters, FeedState, StateFile};
     use std::os::unix::fs::PermissionsExt;
     use std::time::Instant;
 
-    fn state(generation: u64) -> SourceState {
+    fn state(generation: u64) -> StateFile {
         let feed = |partition| FeedState {
             upstream: TopicName::new("orders", "events"),
             downstream: TopicName::new("orders", "events"),
@@ -360,13 +356,15 @@ mod tests {
             repeats: Vec::new(),
             first_count: None,
         };
-        SourceState {
+        StateFile {
             source: "orders".into(),
             shard: 0,
             generation,
             saved_at: 3,
             feeds: (0..60).map(feed).collect(),
             captures: Vec::new(),
+            opaque_entries: Vec::new(),
+            snapshots: Vec::new(),
         }
     }
 
@@ -392,11 +390,11 @@ mod tests {
         generation: u64,
         faults: &FileFaults,
     ) -> Result<(), SaveError> {
-        save(dir, dir.begin("orders", 0, encode(&state(generation))), faults).await
+        save(dir, dir.begin("orders", 0, state(generation).encode()), faults).await
     }
 
     fn stored(dir: &Path) -> Option<u64> {
-        let mut found = read_all(dir).unwrap();
+        let mut found = read_state_files(dir).unwrap().to_vec();
         assert!(found.len() <= 1);
         found.pop().map(|file| {
             let read = file.state.unwrap();
@@ -485,7 +483,7 @@ mod tests {
             save_generation(&state_dir, 1, &faults).await.unwrap();
             save_generation(&state_dir, 2, &faults).await.unwrap_err();
         });
-        let len = encode(&state(1)).len();
+        let len = state(1).encode().len();
         let lines = [
             "open\tok".to_owned(),
             format!("write\tok {len}"),
@@ -623,7 +621,7 @@ mod tests {
     fn every_unusable_file_is_listed_with_its_error() {
         let tmp = tempfile::tempdir().unwrap();
         let path = |name: &str| tmp.path().join(name);
-        let image = encode(&state(1));
+        let image = state(1).encode();
         fs::write(path("orders.0.state"), &image).unwrap();
         fs::write(path("orders.0.state.tmp"), b"half").unwrap();
         fs::write(path("notes.txt"), b"not ours").unwrap();
@@ -632,7 +630,7 @@ mod tests {
         fs::write(path("c.0.state"), &image).unwrap();
         fs::create_dir(path("d.0.state")).unwrap();
         std::os::unix::fs::symlink("nowhere", path("e.0.state")).unwrap();
-        let found = read_all(tmp.path()).unwrap();
+        let found = read_state_files(tmp.path()).unwrap();
         let seen: Vec<_> = found.iter().map(|f| (&*f.source, f.shard)).collect();
         let expected = ["a", "b", "c", "d", "e", "orders"].map(|source| (source, 0));
         assert_eq!(seen, expected);
@@ -656,7 +654,7 @@ mod tests {
     fn a_directory_that_cannot_be_read_is_an_error_and_not_an_empty_one() {
         let tmp = tempfile::tempdir().unwrap();
         let missing = tmp.path().join("missing");
-        let error = read_all(&missing).unwrap_err().to_string();
+        let error = read_state_files(&missing).unwrap_err().to_string();
         assert!(error.contains("missing cannot be read: No such file"), "{error}");
     }
 
@@ -668,7 +666,7 @@ mod tests {
         let aside = set_aside(&file, 17).unwrap();
         assert_eq!(names(tmp.path()), ["orders.0.state.aside-17"]);
         assert_eq!(fs::read(&aside).unwrap(), b"damaged");
-        assert_eq!(read_all(tmp.path()).unwrap(), []);
+        assert!(read_state_files(tmp.path()).unwrap().is_empty());
         fs::write(&file, b"damaged again").unwrap();
         assert!(set_aside(&file, 17).is_err(), "never over another");
     }

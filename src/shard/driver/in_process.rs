@@ -181,14 +181,14 @@ mod tests {
     use super::super::runtime::{IoDriver, Runtimes};
     use super::*;
     use crate::config::Credentials;
-    use crate::iggy_wire::Reply;
-    use crate::iggy_wire::Request;
     use crate::iggy_wire::frame::OP_REGISTER;
-    use crate::loopback::{Inside, Tally};
-    use crate::shard::event::{ConnError, ConnId, Event, Failure};
+    use crate::iggy_wire::management::Answer;
+    use crate::iggy_wire::{Reply, Request};
+    use crate::loopback::{InProcessBroker, Tally};
+    use crate::shard::event::{ConnFailure, ConnId, Failure, Input};
 
     /// A broker that accepts logins and answers no other request.
-    struct Mute(Inside);
+    struct Mute(InProcessBroker);
 
     impl Broker for Mute {
         fn connect(&mut self) -> u64 {
@@ -204,15 +204,15 @@ mod tests {
         }
     }
 
-    fn broker() -> Inside {
-        Inside::new(("iggy".into(), "iggy".into()), Tally::default())
+    fn broker() -> InProcessBroker {
+        InProcessBroker::new(("iggy".into(), "iggy".into()), Tally::default())
     }
 
     /// A connection that has just been opened, in a runtime because a [`Dial`] needs one.
     fn opened(
         broker: impl Broker + 'static,
         password: &str,
-        then: impl FnOnce(&InProcessConn, &mut dyn FnMut() -> Vec<Event>),
+        then: impl FnOnce(&InProcessConn, &mut dyn FnMut() -> Vec<Input>),
     ) {
         let plan = ClusterPlan {
             key: "sink".into(),
@@ -240,7 +240,7 @@ mod tests {
             );
             let mut seen = || {
                 let mut events = Vec::new();
-                dial.events.take_into(&mut events, usize::MAX);
+                dial.events.take_inputs(&mut events);
                 events
             };
             then(&conn, &mut seen);
@@ -251,25 +251,29 @@ mod tests {
     fn every_request_has_one_reply_and_every_connection_one_end() {
         opened(broker(), "iggy", |conn, seen| {
             let up = seen();
-            assert!(matches!(&up[..], [Event::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
+            assert!(matches!(&up[..], [Input::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
             let create = Request::CreateStream { stream: "s".into() };
             conn.call(Ticket(1), create.clone().into(), 4096);
             conn.call(Ticket(2), create.clone().into(), 4096);
             let replies = seen();
-            let [Event::Replied { ticket: Ticket(1), result: Ok(Reply::Done) }, again] =
-                &replies[..]
+            let [
+                Input::Replied {
+                    ticket: Ticket(1), result: Ok(Answer::Plain(Reply::Done)), ..
+                },
+                again,
+            ] = &replies[..]
             else {
                 panic!("{replies:?}")
             };
-            let refused = Event::Replied { ticket: Ticket(2), result: Err(Failure::Refused(1012)) };
+            let refused = Input::replied(Ticket(2), Err(Failure::Refused(1012)));
             assert_eq!(format!("{again:?}"), format!("{refused:?}"));
             conn.drive(Client::close);
             conn.drive(Client::close);
             conn.call(Ticket(3), create.into(), 4096);
             let end = seen();
             let [
-                Event::ConnDown { cause: ConnError::Closed, .. },
-                Event::Replied { ticket: Ticket(3), result: Err(Failure::Lost) },
+                Input::ConnDown { cause: ConnFailure::Closed, .. },
+                Input::Replied { ticket: Ticket(3), result: Err(Failure::Lost), .. },
             ] = &end[..]
             else {
                 panic!("{end:?}")
@@ -281,7 +285,7 @@ mod tests {
     fn a_refused_login_is_the_end_of_the_connection() {
         opened(broker(), "wrong", |conn, seen| {
             let end = seen();
-            let [Event::ConnDown { cause: ConnError::Login { .. }, .. }] = &end[..] else {
+            let [Input::ConnDown { cause: ConnFailure::Login { .. }, .. }] = &end[..] else {
                 panic!("{end:?}")
             };
             conn.drive(Client::close);
@@ -292,24 +296,24 @@ mod tests {
     #[test]
     fn silence_and_replies_beyond_their_limit_end_the_connection() {
         opened(Mute(broker()), "iggy", |conn, seen| {
-            assert!(matches!(&seen()[..], [Event::ConnUp { .. }]));
+            assert!(matches!(&seen()[..], [Input::ConnUp { .. }]));
             conn.call(Ticket(1), Request::Ping.into(), 4096);
             let end = seen();
             let [
-                Event::Replied { ticket: Ticket(1), result: Err(_) },
-                Event::ConnDown { cause: ConnError::Protocol(_), .. },
+                Input::Replied { ticket: Ticket(1), result: Err(_), .. },
+                Input::ConnDown { cause: ConnFailure::Protocol(_), .. },
             ] = &end[..]
             else {
                 panic!("{end:?}")
             };
         });
         opened(broker(), "iggy", |conn, seen| {
-            assert!(matches!(&seen()[..], [Event::ConnUp { .. }]));
+            assert!(matches!(&seen()[..], [Input::ConnUp { .. }]));
             conn.call(Ticket(1), Request::Ping.into(), 255);
             let end = seen();
             let [
-                Event::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },
-                Event::ConnDown { cause: ConnError::TooLarge { size: 256, limit: 255 }, .. },
+                Input::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },
+                Input::ConnDown { cause: ConnFailure::TooLarge { size: 256, limit: 255 }, .. },
             ] = &end[..]
             else {
                 panic!("{end:?}")

@@ -82,7 +82,7 @@ impl Link {
     }
 
     /// Like [`Link::request`], with another reply limit.
-    pub(crate) async fn request_within(
+    pub async fn request_within(
         &mut self,
         request: &Request,
         limit: u32,

@@ -53,7 +53,3 @@ pub(crate) mod tls;
 pub(crate) mod traffic;
 mod transport;
 pub mod wake;
-
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_driver::*;

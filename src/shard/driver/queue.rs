@@ -2,7 +2,6 @@
 //!
 //! It has no locks and is never shared between threads. Its length is bounded by the outstanding
 //! work, since each request, connection, save and mailbox message adds a fixed number of inputs.
-//! The methods for other programs, which see only [`crate::shard::event::Event`]s, are in `compat`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -29,7 +28,7 @@ impl EventQueue {
     }
 
     /// Moves the inputs of one step to the end of `into`.
-    pub(crate) fn take_inputs(&self, into: &mut Vec<Input>) {
+    pub fn take_inputs(&self, into: &mut Vec<Input>) {
         let mut inputs = self.inputs.borrow_mut();
         let count = STEP_INPUTS.min(inputs.len());
         into.extend(inputs.drain(..count));
@@ -60,7 +59,7 @@ impl EventQueue {
     }
 
     /// Waits for the next input.
-    pub(crate) async fn next_input(&self) -> Input {
+    pub async fn next_input(&self) -> Input {
         poll_fn(|cx| match self.inputs.borrow_mut().pop_front() {
             Some(input) => Poll::Ready(input),
             None => {

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-use std::vec::Drain;
 
 use super::alarm::Alarm;
 use super::clock::{Clock, thread_cpu_time};
@@ -35,23 +34,20 @@ use super::runtime::{IoDriver, Runtimes};
 use super::spills::Spills;
 use super::wake::{Listener, yield_once};
 use crate::batch::{FeedId, SourceKey};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::Call;
 use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
 use crate::shard::event::{
-    ConnFailure, ConnId, Failure, Input, Output, PgConnId, PgEvent, Ticket, Wake,
+    ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Ticket, Wake,
 };
 use crate::shard::mailbox::{
-    ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
+    ChannelSender, Inbox, ShardCommand, ShardMessage, SharedSave, WorkerHandle,
 };
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 use crate::shard::pin;
-use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::leaving::RemovedSource;
-use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
+use crate::shard::pipeline::{Pipeline, PipelineConfig};
+use crate::shard::snapshot::{ShardFigures, ShardReport};
 use crate::time::{Millis, Now};
 
 /// After this many iterations without a sleep, the loop sleeps for a millisecond. monoio fires
@@ -64,10 +60,9 @@ const MAILBOX_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// What a shard thread is started with. `In` and `Out` are the messages of its two mailboxes.
-pub struct ShardStart<In = ToShard, Out = FromShard> {
-    /// The shard's number.
-    pub shard: u16,
+/// What a shard thread is started with.
+pub(crate) struct ShardStart {
+    pub pipeline: PipelineConfig,
     /// The CPU to pin the thread to; `None` leaves the choice to the kernel.
     pub cpu: Option<u16>,
     /// Builds the shard's runtime.
@@ -84,59 +79,22 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
     pub inside: Option<MakeBroker>,
     /// The mailbox for commands of the control thread, and the socket that becomes readable when
     /// one arrives.
-    pub inbox: (Inbox<In>, UnixStream),
+    pub inbox: (Inbox<ShardCommand>, UnixStream),
     /// Messages to the control thread, each with the shard's number.
-    pub post: ChannelSender<(u16, Out)>,
-}
-
-/// What the event loop calls in its pipeline. It is a trait so that a test can run the loop with a
-/// stand-in.
-pub(crate) trait Decider {
-    /// Handles the inputs, lets the feeds run, and appends their outputs to `out`. Returns when the
-    /// next call is needed if no input comes first.
-    fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake;
-    /// Fills in the part of the status that the driver does not know.
-    fn report(&mut self, now: Now, status: &mut ShardStatus);
-}
-
-impl Decider for Pipeline {
-    fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake {
-        Pipeline::advance(self, now, inputs, out)
-    }
-
-    fn report(&mut self, now: Now, status: &mut ShardStatus) {
-        let shard = &mut status.shard;
-        (shard.buffered, shard.buffer_limit) = self.buffered();
-        (shard.saves, shard.save_failures) = self.saves();
-        shard.feeds = self.snapshot(now);
-        status.routed = self.routed_status_reports(now);
-        status.offsets.maps = self.feeds.offset_maps();
-        status.stop_causes = self.feeds.stop_causes();
-        status.lag_times = self.lag_times(now);
-        status.copy_verdicts = self.copy_verdicts();
-        status.clusters_awaiting_views = self.clusters().awaiting_views();
-        status.ends_seen_at = self.ends_seen_at();
-        status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
-    }
+    pub post: ChannelSender<(u16, ShardMessage)>,
 }
 
 /// Starts the thread. Its last message is [`ShardMessage::Ended`], also after a panic.
-pub(crate) fn start_thread<D: Decider>(
-    start: ShardStart<
-        impl Into<ShardCommand> + Send + 'static,
-        impl From<ShardMessage> + Send + 'static,
-    >,
-    make: impl FnOnce() -> D + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
-    let name = format!("shard-{}", start.shard);
+pub(crate) fn start_thread(start: ShardStart) -> io::Result<JoinHandle<()>> {
+    let name = format!("shard-{}", start.pipeline.shard);
     thread::Builder::new().name(name).spawn(move || {
-        let shard = start.shard;
+        let shard = start.pipeline.shard;
         let post = start.post.clone();
-        let outcome = match catch_unwind(AssertUnwindSafe(|| run(start, make))) {
+        let outcome = match catch_unwind(AssertUnwindSafe(|| run(start))) {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(panic) => Err(panic_text(&*panic)),
         };
-        let mut message = (shard, ShardMessage::Ended(outcome).into());
+        let mut message = (shard, ShardMessage::Ended(outcome));
         // The control thread reads until every shard has ended, so there will be room.
         for _ in 0..100 {
             match post.send(message) {
@@ -154,15 +112,12 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     format!("panicked: {}", text.unwrap_or_else(|| "no message".into()))
 }
 
-fn run<D: Decider>(
-    start: ShardStart<impl Into<ShardCommand> + 'static, impl From<ShardMessage>>,
-    make: impl FnOnce() -> D,
-) -> io::Result<()> {
+fn run(start: ShardStart) -> io::Result<()> {
     let cpu = start.cpu.filter(|cpu| match pin::pin(*cpu) {
         Ok(()) => true,
         Err(error) => {
             tracing::warn!(
-                shard = start.shard, cpu, %error,
+                shard = start.pipeline.shard, cpu, %error,
                 "the shard could not be pinned to its CPU"
             );
             false
@@ -172,17 +127,17 @@ fn run<D: Decider>(
     runtime.block_on(async move {
         // Construct the shard on its own thread, so that its memory is first touched by the CPU
         // that uses it.
-        let (shard, inbox) = EventLoop::new(start, cpu, driver, make())?;
+        let (shard, inbox) = EventLoop::new(start, cpu, driver)?;
         shard.run(inbox).await;
         Ok(())
     })
 }
 
-struct EventLoop<D, Out> {
+struct EventLoop {
     shard_number: u16,
     pinned_cpu: Option<u16>,
     driver: IoDriver,
-    pipeline: D,
+    pipeline: Pipeline,
     clock: Clock,
     wakeup_timer: Alarm,
     clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
@@ -213,9 +168,9 @@ struct EventLoop<D, Out> {
     lease_fence: Fence,
     /// The mailbox has woken the thread, and has not been emptied since.
     has_unread_commands: Rc<Cell<bool>>,
-    control_sender: ChannelSender<(u16, Out)>,
+    control_sender: ChannelSender<(u16, ShardMessage)>,
     /// Messages for the control thread that are not in its mailbox yet.
-    unsent_control_messages: VecDeque<Out>,
+    unsent_control_messages: VecDeque<ShardMessage>,
     /// The inputs of the current step.
     step_inputs: Vec<Input>,
     loop_iterations: u64,
@@ -227,13 +182,12 @@ struct EventLoop<D, Out> {
     last_cpu_sample: (Millis, Duration),
 }
 
-impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
-    fn new<In>(
-        start: ShardStart<In, Out>,
+impl EventLoop {
+    fn new(
+        start: ShardStart,
         cpu: Option<u16>,
         driver: IoDriver,
-        pipeline: D,
-    ) -> io::Result<(Self, Inbox<In>)> {
+    ) -> io::Result<(Self, Inbox<ShardCommand>)> {
         let events = Rc::new(EventQueue::default());
         let has_mail = Rc::new(Cell::new(false));
         let inbox = start.inbox.0;
@@ -248,10 +202,10 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         });
         let spills = Spills::start(start.state_dir.path().to_owned(), events.clone());
         let shard = EventLoop {
-            shard_number: start.shard,
+            shard_number: start.pipeline.shard,
             pinned_cpu: cpu,
             driver,
-            pipeline,
+            pipeline: Pipeline::new(start.pipeline),
             clock: Clock::shared(),
             wakeup_timer: Alarm::start(events.clone())?,
             clusters: start.clusters,
@@ -284,7 +238,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         Ok((shard, inbox))
     }
 
-    async fn run(mut self, inbox: Inbox<impl Into<ShardCommand>>) {
+    async fn run(mut self, inbox: Inbox<ShardCommand>) {
         loop {
             let began = Instant::now();
             if self.has_unread_commands.take() && self.read_mailbox(&inbox).is_break() {
@@ -303,11 +257,11 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Moves the commands in the mailbox to the input queue. Commands for the driver itself, such
     /// as a renewed lease, take effect at once. Returns `Break` if the shard is to stop.
-    fn read_mailbox(&mut self, inbox: &Inbox<impl Into<ShardCommand>>) -> ControlFlow<()> {
+    fn read_mailbox(&mut self, inbox: &Inbox<ShardCommand>) -> ControlFlow<()> {
         inbox.clear_bell();
         for _ in 0..STEP_INPUTS {
             let Some(command) = inbox.take() else { return ControlFlow::Continue(()) };
-            match command.into() {
+            match command {
                 ShardCommand::Input(input) => self.events.push_input(input),
                 ShardCommand::AddRouted(spec, worker) => {
                     self.workers.extend(worker.map(|worker| (spec.id, worker)));
@@ -354,7 +308,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             self.pg_conns.keys().all(|id| !removed.feeds.contains(&id.feed()))
         };
         let closed = self.removed_sources_closing.extract_if(.., is_closed);
-        self.unsent_control_messages.extend(closed.map(ShardMessage::Removed).map(Out::from));
+        self.unsent_control_messages.extend(closed.map(ShardMessage::Removed));
         self.flush_outbox();
         if now.mono >= self.next_report_at {
             self.send_status_report(now);
@@ -421,14 +375,14 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 if self.sources_with_new_loss.remove(&source) || self.lease_fence.is_shared(&source)
                 {
                     let save = ShardMessage::Save(SharedSave { source, generation, image });
-                    return self.unsent_control_messages.push_back(save.into());
+                    return self.unsent_control_messages.push_back(save);
                 }
                 self.save(source, generation, image);
             }
-            Output::PgConnect { conn, login, replication } => {
+            Output::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
                 let events = self.events.clone();
                 let resolver = self.resolver.clone();
-                let dial = PgConnSpec { conn, login, replication, events, resolver };
+                let dial = PgConnSpec { conn, login: plan, replication, events, resolver };
                 let previous = self.pg_conns.insert(conn, PgConn::dial(dial));
                 assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
             }
@@ -447,11 +401,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         if let ShardMessage::Loss(source, _) = &message {
             self.sources_with_new_loss.insert(source.clone());
         }
-        self.unsent_control_messages.push_back(message.into());
+        self.unsent_control_messages.push_back(message);
     }
 
-    /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
-    /// has no long polls, pings or partial reads.
     fn send_call(&self, conn: ConnId, ticket: Ticket, call: Call, limit: u32, timeout: Duration) {
         match self.conns.get(&conn) {
             Some(conn) => conn.call(ticket, call, limit, timeout),
@@ -460,6 +412,8 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         }
     }
 
+    /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
+    /// has no long polls, pings or partial reads.
     fn with_network_conn(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
         if let Some(IggyConn::Socket(conn)) = self.conns.get(&conn) {
             act(conn);
@@ -536,25 +490,20 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         // All shards report at about the same moments, so that no report waits for its publication.
         let interval = STATUS_REPORT_INTERVAL.as_millis() as u64;
         self.next_report_at = Millis((now.mono.0 + 1).next_multiple_of(interval));
-        let snapshot = ShardSnapshot {
+        let figures = ShardFigures {
             shard: self.shard_number,
             taken_at: now.wall.0,
             loop_turns: self.loop_iterations,
             loop_max_us: u64::try_from(self.longest_iteration.as_micros()).unwrap_or(u64::MAX),
             io_driver: self.driver.as_str(),
             cpu: self.pinned_cpu,
-            buffered: 0,
-            buffer_limit: 0,
-            saves: 0,
-            save_failures: 0,
-            feeds: Vec::new(),
-            captures: Vec::new(),
+            ..ShardFigures::default()
         };
         self.longest_iteration = Duration::ZERO;
-        let mut status = Box::new(ShardStatus::new(snapshot));
-        status.usage = self.measure_usage(now.mono);
+        let usage = self.measure_usage(now.mono);
+        let mut status = Box::new(ShardReport { figures, usage, ..ShardReport::default() });
         self.pipeline.report(now, &mut status);
-        let _ = self.control_sender.send((self.shard_number, ShardMessage::Status(status).into()));
+        let _ = self.control_sender.send((self.shard_number, ShardMessage::Status(status)));
     }
 
     fn measure_usage(&mut self, now: Millis) -> ShardResourceUsage {
@@ -625,5 +574,70 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             self.step_inputs.clear();
             monoio::time::sleep(Duration::from_millis(1)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::iggy_wire::Request;
+    use crate::shard::mailbox::mailbox;
+    use crate::shard::pipeline::paths::Pacing;
+
+    fn with_loop(test: impl AsyncFn(EventLoop)) {
+        for driver in [IoDriver::Uring, IoDriver::Epoll] {
+            let (_commands, inbox, signal) = mailbox(1).unwrap();
+            let pacing = Pacing::SharedBy(1);
+            let start = ShardStart {
+                pipeline: PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 1, pacing },
+                cpu: None,
+                runtimes: Runtimes::new(driver),
+                clusters: BTreeMap::new(),
+                state_dir: Arc::new(StateDir::new("/nowhere")),
+                faults: FileFaults::default(),
+                resolver: ResolverThread::start().unwrap(),
+                inside: None,
+                inbox: (inbox, signal),
+                post: mailbox(1).unwrap().0,
+            };
+            let (mut runtime, driver) = start.runtimes.build().unwrap();
+            runtime.block_on(async { test(EventLoop::new(start, None, driver).unwrap().0).await });
+        }
+    }
+
+    #[test]
+    fn an_output_for_a_connection_that_has_ended_fails_or_is_ignored() {
+        with_loop(async |mut shard| {
+            shard.perform(Output::Pg { conn: PgConnId(3), command: PgCommand::Close });
+            shard.perform(Output::Request {
+                conn: ConnId(3),
+                ticket: Ticket(1),
+                request: Request::Ping,
+                reply_limit: 4096,
+                timeout: Duration::from_secs(1),
+            });
+            shard.perform(Output::Connect { conn: ConnId(3), cluster: "gone".into(), node: None });
+            shard.take_inputs();
+            let [reply, down] = &shard.step_inputs[..] else { panic!("{:?}", shard.step_inputs) };
+            assert!(matches!(reply, Input::Replied { result: Err(Failure::Lost), .. }));
+            assert!(matches!(down, Input::ConnDown { cause: ConnFailure::Dial { .. }, .. }));
+        });
+    }
+
+    #[test]
+    fn a_pipeline_that_always_wants_to_run_does_not_starve_the_timers() {
+        with_loop(async |mut shard| {
+            let has_fired = Rc::new(Cell::new(false));
+            let timer = has_fired.clone();
+            monoio::spawn(async move {
+                monoio::time::sleep(Duration::from_millis(5)).await;
+                timer.set(true);
+            });
+            let deadline = Instant::now() + Duration::from_secs(10);
+            while !has_fired.get() {
+                assert!(Instant::now() < deadline, "the timer has not fired");
+                shard.sleep(Some(Millis(0))).await;
+            }
+        });
     }
 }

@@ -8,10 +8,6 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{flag, low_level};
 
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_driver_signals::*;
-
 /// Exit status at a second signal.
 pub const SECOND_SIGNAL: i32 = 143;
 

@@ -294,8 +294,7 @@ impl Destination {
             "the destination closes the connection on the message at upstream offset {position}, \
              which needs a frame of {frame_len} bytes"
         );
-        let reason::Reason { code, status, advice } = reason::MIRRORED_TOO_LARGE;
-        Condition { status, reason: code, detail, advice, since: own.since }
+        Condition::new((reason::MIRRORED_TOO_LARGE, detail), own.since)
     }
 
     /// Forgets the failures that the skipped message at `offset` caused. With `sends_next_alone`,

@@ -20,7 +20,7 @@ use super::event::MirrorEvent;
 use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
-use super::report::FeedReport;
+use super::report::FeedReporter;
 use super::resuming::kept_copy::KeptCopyCheck;
 use super::resuming::resume::Resume;
 use super::stage::FeedStage;
@@ -845,7 +845,7 @@ impl Feed {
     }
 
     /// Returns the view from which the shard makes its status report.
-    pub fn report(&self) -> FeedReport<'_> {
+    pub fn reporter(&self) -> FeedReporter<'_> {
         let history = self.parts.upstream.history();
         let is_copy_in_doubt = match self.stage {
             FeedStage::Saving(_) | FeedStage::Copying | FeedStage::Dormant => false,
@@ -865,7 +865,7 @@ impl Feed {
                     || history.has_other_log(&self.parts.checkpoint)
             }
         };
-        FeedReport {
+        FeedReporter {
             parts: &self.parts,
             poller: &self.poller,
             control_findings: &self.control_findings,

@@ -41,7 +41,7 @@ impl FeedHealth {
     }
 
     pub fn set_condition(&mut self, reason: Reason, detail: String, now: Now) {
-        self.condition.update(reason, detail, now);
+        self.condition.update((reason, detail).into(), now);
         self.stop_cause = None;
     }
 
@@ -124,7 +124,7 @@ impl FeedHealth {
             };
             let detail =
                 format!("the partition has made no progress for {} s{why}", quiet.as_secs());
-            Condition { since, ..condition(reason::STALLED, detail, now) }
+            Condition::new((reason::STALLED, detail), since)
         } else {
             self.condition.clone()
         }

@@ -4,19 +4,20 @@ use super::copying::bottleneck::FeedWaitCause;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::history::describe_deleted;
+use super::idling::watch::IdleTopicMonitors;
 use super::parts::{FeedConfig, MirrorFeedComponents};
 use crate::batch::{FeedId, SourceKey};
 use crate::ingest::evidence::Evidence;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
-use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedReport};
 use crate::statefile::control::StopCause;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now};
 
 /// The parts of a feed that status reads.
 #[derive(Clone, Copy)]
-pub(crate) struct FeedReport<'a> {
+pub(crate) struct FeedReporter<'a> {
     pub(super) parts: &'a MirrorFeedComponents,
     pub(super) poller: &'a FeedPoller,
     pub(super) control_findings: &'a TopicLookupFindings,
@@ -28,18 +29,18 @@ pub(crate) struct FeedReport<'a> {
     pub(super) is_copy_in_doubt: bool,
 }
 
-impl<'a> FeedReport<'a> {
+impl<'a> FeedReporter<'a> {
     /// Returns what a failover would lose of this partition, if its lag does not show that.
-    pub fn copy_verdict(self, clusters: &KnownClusters) -> Option<(FeedId, CopyVerdict)> {
-        let MirrorFeedComponents { config, checkpoint, .. } = self.parts;
+    fn copy_verdict(self, clusters: &KnownClusters) -> Option<CopyVerdict> {
+        let checkpoint = &self.parts.checkpoint;
         if self.is_copy_in_doubt {
-            return Some((config.id, CopyVerdict::InDoubt));
+            return Some(CopyVerdict::InDoubt);
         }
         let absent_at = self.absent_at(clusters);
         match absent_at.filter(|_| self.known_end(clusters) == Some(checkpoint.position())) {
-            Some(at) => Some((config.id, CopyVerdict::CompleteAt(at))),
+            Some(at) => Some(CopyVerdict::CompleteAt(at)),
             None if checkpoint.entry_with_position().is_some() => None,
-            None => Some((config.id, CopyVerdict::NotBegun)),
+            None => Some(CopyVerdict::NotBegun),
         }
     }
 
@@ -105,7 +106,6 @@ impl<'a> FeedReport<'a> {
         self,
         own: Condition,
         lag: u64,
-        now: Now,
         clusters: &KnownClusters,
     ) -> Condition {
         let FeedConfig { topic, partition, .. } = &self.parts.config;
@@ -126,7 +126,7 @@ impl<'a> FeedReport<'a> {
             0 => (reason::UPSTREAM_DELETED, detail),
             _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
         };
-        Condition { since: own.since, ..condition(reason, detail, now) }
+        Condition::new((reason, detail), own.since)
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
@@ -144,19 +144,14 @@ impl<'a> FeedReport<'a> {
     /// Returns the last time at which upstream had no message beyond the feed's end offset. This
     /// relies on the watcher of the source too, which `watched_at` dates. A feed that is not
     /// copying returns `None`, because upstream may have another log by now.
-    pub fn end_seen_at(
-        self,
-        watched_at: impl Fn(&SourceKey) -> Option<Millis>,
-        clusters: &KnownClusters,
-    ) -> Option<(FeedId, Millis)> {
-        let config = &self.parts.config;
+    fn end_seen_at(self, watched_at: Option<Millis>, clusters: &KnownClusters) -> Option<Millis> {
         let reader = self.parts.upstream.reader();
         let is_following = self.is_copying
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
-        let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
+        let seen_at = reader.end_seen_at(watched_at).filter(|_| is_following);
         let seen_at = self.date_end(clusters, seen_at);
-        Some((config.id, self.cut_over_at().or(seen_at)?))
+        self.cut_over_at().or(seen_at)
     }
 
     /// After a cutover, nothing more is to be copied at any time.
@@ -169,17 +164,7 @@ impl<'a> FeedReport<'a> {
         self.poller.wait_cause(self.parts).filter(|_| self.is_copying)
     }
 
-    /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
-    /// returns that cause.
-    pub fn stop_cause(self) -> Option<(FeedId, StopCause)> {
-        Some((self.parts.config.id, self.parts.health.stop_cause?))
-    }
-
-    pub fn offset_map(self) -> Option<(FeedId, FeedMap)> {
-        Some((self.parts.config.id, self.parts.checkpoint.feed_map()?))
-    }
-
-    pub fn snapshot(self, now: Now, conns: &Conns) -> FeedSnapshot {
+    pub fn report(self, now: Now, conns: &Conns, watches: &IdleTopicMonitors) -> FeedReport {
         let MirrorFeedComponents { upstream, checkpoint, health, rtt, .. } = self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
@@ -190,7 +175,7 @@ impl<'a> FeedReport<'a> {
         let lag_messages = end.saturating_sub(position);
         let awaited_memory = self.poller.awaited_memory_name();
         let own = health.current_condition(now, plan, awaited_memory, checkpoint.last_error());
-        let own = self.condition_if_topic_deleted(own, lag_messages, now, &conns.clusters);
+        let own = self.condition_if_topic_deleted(own, lag_messages, &conns.clusters);
         let has_backlog = end > position || known_end.is_none();
         let is_throttled = has_backlog && upstream.throttle.has_delayed_recently(now.mono);
         let own = own.or_note(reason::THROTTLED, || {
@@ -200,7 +185,7 @@ impl<'a> FeedReport<'a> {
             self.control_findings.empty_destination_detail(self.parts, now)
         });
         let own = self.control_findings.condition_beside_other_mirror(own);
-        FeedSnapshot {
+        FeedReport {
             id: self.parts.config.id,
             source: plan.key.clone(),
             upstream: topic.upstream.clone(),
@@ -225,6 +210,11 @@ impl<'a> FeedReport<'a> {
             sends: rtt.acked_send_count,
             sent_records: rtt.acked_record_count,
             round_trip: rtt.min_round_trip(),
+            offset_map: checkpoint.feed_map(),
+            stop_cause: health.stop_cause,
+            end_seen_at: self.end_seen_at(watches.watched_at(&plan.key), &conns.clusters),
+            copy_verdict: self.copy_verdict(&conns.clusters),
+            lag: None,
         }
     }
 }

@@ -19,9 +19,6 @@ use std::collections::VecDeque;
 use super::buffer_wait::BufferWaitQueue;
 use super::fair_queue::{FairMemoryQueue, MemoryClaim};
 use super::reserve::Reserve;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_pipeline_budget::*;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 
 /// The bytes that the holder of the oversize permit may buffer beyond the shard's limit. They

@@ -10,8 +10,6 @@ use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(crate) struct KnownClusters {
-    /// Whether a control thread compares the nodes. Another program may run a pipeline without one.
-    expects_views: bool,
     /// Whether the latest roster of each cluster had several nodes, by key.
     has_several_nodes: BTreeMap<Arc<str>, bool>,
     views: BTreeMap<Arc<str>, ClusterView>,
@@ -19,10 +17,6 @@ pub(crate) struct KnownClusters {
 }
 
 impl KnownClusters {
-    pub fn expecting_views() -> KnownClusters {
-        KnownClusters { expects_views: true, ..KnownClusters::default() }
-    }
-
     pub fn handle_roster(&mut self, cluster: &Arc<str>, has_several_nodes: bool) {
         self.has_several_nodes.insert(cluster.clone(), has_several_nodes);
     }
@@ -43,7 +37,7 @@ impl KnownClusters {
 
     /// Whether the control thread compares the cluster's nodes, or is about to.
     fn is_compared(&self, cluster: &str) -> bool {
-        self.expects_views && self.has_several_nodes.get(cluster) == Some(&true)
+        self.has_several_nodes.get(cluster) == Some(&true)
     }
 
     pub fn view(&self, cluster: &str) -> Option<&ClusterView> {

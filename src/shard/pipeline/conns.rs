@@ -15,13 +15,10 @@ use std::time::Duration;
 
 use super::clusters::KnownClusters;
 use super::lookups::SharedTopicLookups;
-use super::paths::{PacedPaths, PathId};
+use super::paths::{PacedPaths, Pacing, PathId};
 use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, MirrorPlan, same_address};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
@@ -29,7 +26,7 @@ use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::send_choice::WriteKind;
 use crate::shard::cluster::view::ClusterView;
-use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place, Ticket};
+use crate::shard::event::{ConnFailure, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
 use crate::time::{Millis, Now};
 
@@ -130,8 +127,6 @@ pub struct Slot {
     pub(crate) requests_in_flight: u32,
     /// Why the connection is down, if it has failed since it was last up.
     pub(crate) down_cause: Option<ConnFailure>,
-    /// Why the connection is down, if it has failed since it was last up.
-    pub failure: Option<ConnError>,
     /// The server that the last successful dial reached.
     place: Option<Place>,
     roster: RosterState,
@@ -170,11 +165,13 @@ pub struct Conns {
     pub(crate) clusters: KnownClusters,
     pub(crate) paced_paths: PacedPaths,
     pub(crate) topic_lookups: SharedTopicLookups,
-    /// Whether the driver performs [`Output::Call`], which has no form in the released interface.
-    pub(crate) can_send_calls: bool,
 }
 
 impl Conns {
+    pub fn new(pacing: Pacing) -> Conns {
+        Conns { paced_paths: PacedPaths::new(pacing), ..Conns::default() }
+    }
+
     /// Assigns a slot to a feed. Each feed gets a slot of its own until the source has
     /// [`UPSTREAM_CONNECTIONS`] to that node. After that, it shares the slot with the fewest feeds.
     pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
@@ -650,7 +647,7 @@ impl Conns {
         slot.is_near = is_near;
         slot.state = SlotState::Up { proven: false };
         slot.has_failed_dial = false;
-        slot.set_down_cause(None);
+        slot.down_cause = None;
         slot.place = Some(place);
         slot.roster = RosterState::Unasked;
         slot.can_report_primaries = true;
@@ -678,7 +675,7 @@ impl Conns {
         );
         let wait = if closed_by_us && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
         slot.state = SlotState::Down { dial_at: now + wait };
-        slot.set_down_cause((!closed_by_us).then_some(cause));
+        slot.down_cause = (!closed_by_us).then_some(cause);
         slot.in_read_pool_until = None;
     }
 
@@ -805,7 +802,6 @@ impl Slot {
             in_read_pool_until: None,
             requests_in_flight: 0,
             down_cause: None,
-            failure: None,
             place: None,
             roster: RosterState::Unasked,
             can_report_primaries: true,
@@ -818,12 +814,6 @@ impl Slot {
 
     fn is_used_for(&self, options: &ConnOptions<'_>) -> bool {
         self.matches_options(options) && !self.feeds.is_empty()
-    }
-
-    /// Records why the connection is down, in `down_cause` and in its public copy `failure`.
-    fn set_down_cause(&mut self, cause: Option<ConnFailure>) {
-        self.failure = cause.clone().map(ConnError::from);
-        self.down_cause = cause;
     }
 
     pub(crate) fn source(&self) -> &SourceKey {

@@ -13,9 +13,9 @@ use crate::shard::event::{ConnFailure, ConnId, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
-use crate::shard::mirror::report::FeedReport;
+use crate::shard::mirror::report::FeedReporter;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
+use crate::shard::snapshot::LagTimes;
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::status::losses::LedgerChange;
@@ -231,17 +231,9 @@ impl Feeds {
         self.routed.iter().copied()
     }
 
-    pub fn stop_causes(&self) -> StopCauses {
-        self.reports().filter_map(FeedReport::stop_cause).collect()
-    }
-
     /// The reports of the mirror feeds that status shows.
-    pub fn reports(&self) -> impl Iterator<Item = FeedReport<'_>> {
-        self.mirrors().filter(|feed| !feed.is_retired()).map(Feed::report)
-    }
-
-    pub fn offset_maps(&self) -> FeedMaps {
-        self.reports().filter_map(FeedReport::offset_map).collect()
+    pub fn reports(&self) -> impl Iterator<Item = FeedReporter<'_>> {
+        self.mirrors().filter(|feed| !feed.is_retired()).map(Feed::reporter)
     }
 
     pub fn lag_times(&self, now: Now, clusters: &KnownClusters) -> LagTimes {

@@ -35,20 +35,17 @@ use self::conns::{Conns, Slot};
 use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
 use self::leaving::PendingRemovals;
 use self::lookups::SharedTopicLookup;
-use self::paths::PacedPaths;
+use self::paths::Pacing;
 use self::source::ShardSource;
 use self::waiter::{RequestOrigin, RequestPurpose};
 use super::event::{
     ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
 };
 use super::mailbox::ShardMessage;
-use super::snapshot::{FeedSnapshot, RoutedSnapshot};
+use super::snapshot::{FeedReport, RoutedReport, ShardReport};
 use super::wait::ConnEvent;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
@@ -78,6 +75,7 @@ pub struct PipelineConfig {
     /// The seed for the random part of retry delays. With the same seed and the same inputs, the
     /// pipeline produces the same outputs.
     pub seed: u64,
+    pub pacing: Pacing,
 }
 
 /// The decision logic of a shard.
@@ -108,7 +106,7 @@ impl Pipeline {
             shard: config.shard,
             rng: fastrand::Rng::with_seed(config.seed),
             budget: Budget::new(config.buffer_limit),
-            conns: Conns::default(),
+            conns: Conns::new(config.pacing),
             feeds: Feeds::default(),
             sources: BTreeMap::new(),
             ready_feeds: VecDeque::new(),
@@ -121,19 +119,9 @@ impl Pipeline {
         }
     }
 
-    /// Creates a pipeline of the daemon, whose bytes in flight the control thread limits. `shards`
-    /// is the number of shards that share each limit.
-    pub(crate) fn with_pacing(config: PipelineConfig, shards: u16) -> Pipeline {
-        let mut pipeline = Pipeline::new(config);
-        pipeline.conns.paced_paths = PacedPaths::with_pacing(shards);
-        pipeline.conns.can_send_calls = true;
-        pipeline.conns.clusters = KnownClusters::expecting_views();
-        pipeline
-    }
-
     /// One step: takes every input, runs the feeds concerned and starts the saves that are due.
     /// Returns when the next step is needed if no input comes first.
-    pub(crate) fn advance(
+    pub fn advance(
         &mut self,
         now: Now,
         inputs: impl Iterator<Item = Input>,
@@ -179,10 +167,22 @@ impl Pipeline {
             .min()
     }
 
+    /// Fills in the part of a status report that the driver does not know.
+    pub(crate) fn report(&mut self, now: Now, status: &mut ShardReport) {
+        let shard = &mut status.figures;
+        (shard.buffered, shard.buffer_limit) = self.buffered();
+        (shard.saves, shard.save_failures) = self.saves();
+        status.feeds = self.feed_reports(now);
+        status.routed = self.routed_reports(now);
+        status.lag_times = self.lag_times(now);
+        status.clusters_awaiting_views = self.clusters().awaiting_views();
+        status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
+    }
+
     /// Returns the status of every mirror feed.
-    pub fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
+    pub(crate) fn feed_reports(&self, now: Now) -> Vec<FeedReport> {
         let status = |feed: &Feed| {
-            let mut status = feed.report().snapshot(now, &self.conns);
+            let mut status = feed.reporter().report(now, &self.conns, &self.idle_topic_watches);
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
                 let stalled = source.stalled_save(now, feed.degraded_after());
@@ -197,20 +197,8 @@ impl Pipeline {
         self.feeds.mirrors().filter(|feed| !feed.is_retired()).filter_map(status).collect()
     }
 
-    /// Returns when upstream was last seen to end at the end offset of each mirror feed.
-    pub(crate) fn ends_seen_at(&self) -> HashMap<FeedId, Millis> {
-        let watched_at = |source: &SourceKey| self.idle_topic_watches.watched_at(source);
-        let seen =
-            self.feeds.reports().filter_map(|feed| feed.end_seen_at(watched_at, self.clusters()));
-        seen.collect()
-    }
-
     pub(crate) fn lag_times(&self, now: Now) -> LagTimes {
         self.feeds.lag_times(now, self.clusters())
-    }
-
-    pub(crate) fn copy_verdicts(&self) -> BTreeMap<FeedId, CopyVerdict> {
-        self.feeds.reports().filter_map(|feed| feed.copy_verdict(self.clusters())).collect()
     }
 
     pub(crate) fn clusters(&self) -> &KnownClusters {
@@ -218,7 +206,7 @@ impl Pipeline {
     }
 
     /// Returns the status of every routed feed.
-    pub(crate) fn routed_status_reports(&self, now: Now) -> Vec<RoutedSnapshot> {
+    pub(crate) fn routed_reports(&self, now: Now) -> Vec<RoutedReport> {
         let status = |feed: &RoutedFeed| {
             let mut status = feed.status_report(now);
             if let Some(source) =
@@ -289,7 +277,6 @@ impl Pipeline {
             Input::ForgetTopic(key, topic) => self.forget_topic(key, &topic),
             Input::AddFeed(spec) => self.add_feed(now, *spec, out),
             Input::AddRouted(spec) => self.add_routed(now, *spec, out),
-            Input::AddCapture(spec) => self.add_routed(now, RoutedFeedSpec::from(*spec), out),
             Input::Abandon { feed, order, range } => {
                 self.with_routed(now, feed, out, |feed, ctx| {
                     feed.handle_abandon_command(ctx, order, range);

@@ -3,9 +3,6 @@
 //! A *path* is one direction to one cluster, and has one [`InFlightWindow`] on each shard. The
 //! shard reports its transfers to the control thread, which replies with a [`Grant`]: the new size
 //! of the window.
-//!
-//! A pipeline is paced only if a control thread answers its reports. Without one, as in a program
-//! that runs a pipeline by itself, every request is admitted at its full size.
 
 use crate::batch::FeedId;
 use crate::pacing::{Direction, Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
@@ -20,23 +17,32 @@ const UNPACED_READ_CONNECTIONS: usize = 20;
 /// requests of all its clients, and silently drops further ones.
 const MAX_SENDS_IN_FLIGHT: usize = 384;
 
+/// Whether a pipeline limits its bytes in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum Pacing {
+    /// This many shards share the limit of each path.
+    SharedBy(u16),
+    /// Every request is admitted at its full size. Only a benchmark's broker in the shard's own
+    /// thread is used in this way, because it has no link that pacing could protect.
+    #[default]
+    Off,
+}
+
 /// Identifies a path on one shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PathId(usize);
 
 #[derive(Debug, Default)]
 pub(crate) struct PacedPaths {
-    /// The number of shards in the daemon, or `None` if this pipeline is not paced.
-    shard_count_if_paced: Option<u16>,
+    pacing: Pacing,
     keys: Vec<PathKey>,
     /// The window of each path, in the order of `keys`. It is empty without pacing.
     windows: Vec<InFlightWindow>,
 }
 
 impl PacedPaths {
-    /// Creates the paths of a paced shard, in a daemon with this many shards.
-    pub fn with_pacing(shards: u16) -> PacedPaths {
-        PacedPaths { shard_count_if_paced: Some(shards), ..PacedPaths::default() }
+    pub fn new(pacing: Pacing) -> PacedPaths {
+        PacedPaths { pacing, ..PacedPaths::default() }
     }
 
     /// Returns the id of a path, and adds the path if it is new. Its window starts at the size that
@@ -45,12 +51,14 @@ impl PacedPaths {
         if let Some(index) = self.keys.iter().position(|known| known == key) {
             return PathId(index);
         }
-        let first_grant = |shards| PathController::new(shards, key.direction).grant(Millis(0), 0);
-        let window = self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new);
-        self.windows.extend(window.map(|window| match key.direction {
-            Direction::Read => window,
-            Direction::Write => window.with_max_requests(MAX_SENDS_IN_FLIGHT),
-        }));
+        if let Pacing::SharedBy(shards) = self.pacing {
+            let grant = PathController::new(shards, key.direction).grant(Millis(0), 0);
+            let window = InFlightWindow::new(grant);
+            self.windows.push(match key.direction {
+                Direction::Read => window,
+                Direction::Write => window.with_max_requests(MAX_SENDS_IN_FLIGHT),
+            });
+        }
         self.keys.push(key.clone());
         PathId(self.keys.len() - 1)
     }

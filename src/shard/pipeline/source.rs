@@ -21,7 +21,7 @@ use crate::shard::mirror::copying::send_claims::DestinationConnClaims;
 use crate::shard::mirror::copying::throttle::ByteTokenBucket;
 use crate::statefile::balanced_acks::{BalancedAcks, SavedAcks, SavedLog};
 use crate::statefile::routed::RoutedState;
-use crate::statefile::{FeedState, SourceState, StateFile};
+use crate::statefile::{FeedState, StateFile};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
@@ -138,11 +138,9 @@ impl ShardSource {
             Some((self.mirror_entries_without_feed.get(key)?, acks, *log))
         });
         routed.extend(SavedAcks::encode(running.chain(removed)));
-        let source = key.clone();
-        let saved_at = now.wall.0;
-        let captures = Vec::new();
-        let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
-        let image = StateFile::new(state, routed).encode();
+        let empty = StateFile::empty(key.clone(), shard, generation, now.wall.0);
+        let state = StateFile { feeds: mirrors, ..empty };
+        let image = state.with_routed(routed).encode();
         out.push(Output::Persist { source: key.clone(), generation, image });
     }
 
@@ -197,7 +195,8 @@ impl ShardSource {
             is_adding_connections: is_growing,
             ..BottleneckSample::default()
         };
-        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.report().wait_cause()) {
+        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.reporter().wait_cause())
+        {
             sample.feed_counts_by_wait_cause[awaited as usize] += 1;
         }
         let counters =

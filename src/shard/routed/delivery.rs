@@ -18,8 +18,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::MAX_DESTINATIONS;
 use crate::statefile::routed::{DeliveryState, RoutedState};
-use crate::status::numeric_names;
-use crate::status::reason;
+use crate::status::{numeric_names, reason};
 use crate::time::{Millis, Now};
 
 /// How long status keeps showing the note that messages may have been repeated.
@@ -50,7 +49,7 @@ impl FeedDelivery {
         dialer: Dialer,
         saved: Option<DeliveryState>,
     ) -> FeedDelivery {
-        let mut producer = Producer::with_plan(plan.clone());
+        let mut producer = Producer::new(plan.clone());
         if let Some(saved) = &saved {
             producer.restore_places(ctx.now.mono, &saved.destinations);
         }

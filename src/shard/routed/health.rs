@@ -60,7 +60,7 @@ impl RoutedHealth<'_> {
                 .or_note(reason::SEND_LIMITED, limit);
         };
         let micros = u64::try_from(now.mono.since(since).as_micros()).unwrap_or(0);
-        Condition { since: now.wall.0.saturating_sub(micros), ..condition(reason, detail, now) }
+        Condition::new((reason, detail), now.wall.0.saturating_sub(micros))
     }
 
     /// The time from `since` to `now`, if it exceeds `degraded_after`.

@@ -32,7 +32,7 @@ use super::admin_command::{Abandon, Refused, SnapshotOrder};
 use super::cluster::dialer::Dialer;
 use super::event::{ConnFailure, ConnId, Failure, SaveError};
 use super::pipeline::context::Ctx;
-use super::snapshot::RoutedSnapshot;
+use super::snapshot::RoutedReport;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::{Backoff, CommitPolicy};
 use crate::config::DeliveryPlan;
@@ -373,7 +373,7 @@ impl RoutedFeed {
         (&self.runner.delivery.plan.key, self.runner.source.lag_as_of())
     }
 
-    pub fn status_report(&self, now: Now) -> RoutedSnapshot {
+    pub fn status_report(&self, now: Now) -> RoutedReport {
         let SourceRunner { source, delivery, .. } = &self.runner;
         let FeedDelivery { plan, producer, barrier, state, .. } = delivery;
         let unreachable = delivery.connection_error();
@@ -399,16 +399,12 @@ impl RoutedFeed {
             *status.gaps.get_or_insert(0) += 1;
         }
         let condition = health.current_condition(&self.runner.condition, now);
-        let mut advised_problem = self.runner.advised_problem.clone();
-        let condition = condition.or_note(reason::NUMERIC_NAME, || {
-            let problem = numeric_names::problem(plan, &producer.numeric_destinations())?;
-            Some(advised_problem.insert(problem).detail.clone())
-        });
-        RoutedSnapshot {
+        let condition =
+            condition.or_problem(|| numeric_names::problem(plan, &producer.numeric_destinations()));
+        RoutedReport {
             id: self.id,
             source: plan.key.clone(),
             condition: health::with_loss(condition, status.loss_meanwhile),
-            advised_problem,
             status,
             held_by: producer.pinned_by().cloned(),
             restart_may_repeat: producer.restart_may_repeat(),

@@ -46,8 +46,8 @@ mod tests {
     use super::*;
     use crate::coordination::Unit;
     use crate::coordination::record::Record;
+    use crate::statefile::StateFile;
     use crate::statefile::routed::Checkpoint;
-    use crate::statefile::{SourceState, StateFile};
 
     const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.exactly_once");
 
@@ -75,9 +75,9 @@ mod tests {
         let source = "shop".into();
         let feeds = Vec::new();
         let captures = Vec::new();
-        let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
+        let state = StateFile { feeds, captures, ..StateFile::empty(source, 0, 1, 1) };
         let unit = Unit::of_source(&state.source);
-        let file = Some(StateFile::new(state, [encode_offsets_entry(1, &offsets(), &owner(0, 1))]));
+        let file = Some(state.with_routed([encode_offsets_entry(1, &offsets(), &owner(0, 1))]));
         let record = Record { file, ..Record::default() };
         assert_eq!(Record::decode(&unit, &record.encode()), Ok(record));
     }

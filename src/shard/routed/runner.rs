@@ -44,8 +44,6 @@ pub(super) struct SourceRunner {
     /// progress.
     pub restart_backoff: Backoff,
     pub condition: Condition,
-    /// The problem behind `condition`, if it has advice of its own.
-    pub advised_problem: Option<Problem>,
     pub stage_latencies: Stages,
     /// Whether the feed is paused or has ended. The source sees it as [`SourceCtx::is_idle`].
     pub is_paused_or_ended: bool,
@@ -94,7 +92,6 @@ impl SourceRunner {
             memory: MemoryAccount::new(id, now.mono),
             restart_backoff: backoff,
             condition: condition(reason::CONNECTING, String::new(), now),
-            advised_problem: None,
             stage_latencies: Stages::default(),
             is_paused_or_ended: false,
             commit_result: None,
@@ -155,8 +152,7 @@ impl SourceRunner {
 
     /// As [`SourceRunner::set_condition`], and keeps the advice of the problem.
     pub fn set_problem(&mut self, problem: Problem, now: Now) {
-        self.advised_problem = problem.advice.is_some().then(|| problem.clone());
-        self.condition.update(problem.reason, problem.detail, now);
+        self.condition.update(problem, now);
     }
 
     /// Whether the save that [`Action::SaveBeforeSending`] has requested is not on disk yet.
@@ -428,9 +424,6 @@ impl SourceRunner {
     fn perform_source_action(&mut self, ctx: &mut Ctx<'_>, action: Action) {
         let delivery = &mut self.delivery;
         match action {
-            Action::PgConnect { conn, login, replication } => {
-                ctx.outputs.push(Output::PgConnect { conn, login, replication });
-            }
             Action::Pg(conn, command) => ctx.outputs.push(Output::Pg { conn, command }),
             Action::Spill(op) => ctx.outputs.push(Output::Spill { feed: self.id, op }),
             Action::Worker(request) => ctx.outputs.push(Output::Worker(self.id, request)),

@@ -12,6 +12,7 @@ use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, SourceSt
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::event::{Input, Output, Place};
 use crate::shard::pipeline::budget::Reservation;
+use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::routed::Checkpoint;
 use crate::status::Condition;
@@ -160,9 +161,9 @@ impl Shard {
                     [sources.test]\nkind = \"postgres_cdc\"\nto = \"west\"\ntables = [\"t\"]\n\
                     connection = \"postgresql://u:p@db/d\"\nstream = \"s\"\ntopic = \"t\"\n\
                     commit_failure_threshold = 3\n";
-        let plan = config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
+        let plan = config::Config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
         let id = FeedId(0);
-        let plan = DeliveryPlan::of(&plan.captures[0]);
+        let plan = plan.routed[0].delivery.clone();
         let (commits, cancelled) = Default::default();
         let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
         let spec = RoutedFeedSpec {
@@ -176,7 +177,12 @@ impl Shard {
             entries_of_earlier_configs: Vec::new(),
             state_file_generation: 0,
         };
-        let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
+        let pipeline = Pipeline::new(PipelineConfig {
+            shard: 0,
+            buffer_limit: 64 << 20,
+            seed: 7,
+            pacing: Pacing::SharedBy(1),
+        });
         let inputs = vec![Input::AddRouted(Box::new(spec))];
         Shard {
             pipeline,
@@ -227,7 +233,7 @@ impl Shard {
 
     fn condition(&self) -> (Status, &'static str) {
         let Condition { status, reason, .. } =
-            self.pipeline.routed_status_reports(self.now).remove(0).condition;
+            self.pipeline.routed_reports(self.now).remove(0).condition;
         (status, reason)
     }
 }
@@ -292,10 +298,7 @@ fn an_opaque_source_stops_at_its_first_failed_commit_until_it_is_restarted() {
     shard.run_until(600);
     assert_eq!(shard.source().commits.len(), 1);
     assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
-    assert_eq!(
-        shard.pipeline.routed_status_reports(shard.now)[0].condition.detail,
-        "upstream refuses"
-    );
+    assert_eq!(shard.pipeline.routed_reports(shard.now)[0].condition.detail, "upstream refuses");
     shard.source().fails = false;
     shard.inputs.push(Input::Restart { source: "test".into() });
     shard.run_until(601);

@@ -5,9 +5,7 @@ use proptest::test_runner::RngSeed;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::super::archive::{BodyV6, BodyV7};
-use super::super::format::{
-    BLOCK, Fault, HEADER_LEN, LATEST_VERSION, decode, decode_up_to_version,
-};
+use super::super::format::{BLOCK, Fault, HEADER_LEN, LATEST_VERSION, decode};
 use super::super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::super::routed::DeliveryCounters;
 use super::super::samples::{any_state, full_state};
@@ -40,15 +38,11 @@ fn entry(kind: &str, sequence: u64) -> OpaqueState {
 }
 
 fn full_file() -> StateFile {
-    StateFile {
-        state: full_state(),
-        opaque_entries: vec![entry("random", 3), entry("file", 4)],
-        snapshots: Vec::new(),
-    }
+    StateFile { opaque_entries: vec![entry("random", 3), entry("file", 4)], ..full_state() }
 }
 
 fn body(file: &StateFile) -> Vec<u8> {
-    let body = BodyV6::new(&file.state, &file.opaque_entries);
+    let body = BodyV6::new(file);
     rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap().to_vec()
 }
 
@@ -92,10 +86,10 @@ proptest! {
 
     #[test]
     fn every_field_survives(state in any_state(), opaque in any_entries()) {
-        let file = StateFile { state, opaque_entries: opaque, snapshots: Vec::new() };
+        let file = StateFile { opaque_entries: opaque, ..state };
         let image = file.encode();
         prop_assert_eq!(image[8], if file.opaque_entries.is_empty() { 5 } else { 6 });
-        prop_assert_eq!(decode_up_to_version(LATEST_VERSION, &image, "x").unwrap(), file);
+        prop_assert_eq!(decode(&image, "x").unwrap(), file);
     }
 
     #[test]
@@ -103,8 +97,8 @@ proptest! {
         let mut body = body(&full_file());
         let at = body.len() - back;
         body[at] = to;
-        if let Ok(file) = decode_up_to_version(LATEST_VERSION, &sealed(&body), "x") {
-            let decoded = decode_up_to_version(LATEST_VERSION, &file.encode(), "x");
+        if let Ok(file) = decode(&sealed(&body), "x") {
+            let decoded = decode(&file.encode(), "x");
             prop_assert_eq!(decoded.unwrap(), file);
         }
     }
@@ -113,19 +107,14 @@ proptest! {
 #[test]
 fn version_6_files_stay_readable_and_writable() {
     assert!(full_file().encode() == GOLDEN, "the bytes of version 6 changed: that needs a 7");
-    assert_eq!(decode_up_to_version(LATEST_VERSION, GOLDEN, NAME).unwrap(), full_file());
+    assert_eq!(decode(GOLDEN, NAME).unwrap(), full_file());
 }
 
 #[test]
 fn slots_alone_are_written_as_version_5() {
     let mut state = full_state();
     let slots: Vec<RoutedState> = state.captures.drain(..).map(RoutedState::from).collect();
-    assert!(StateFile::new(state, slots).encode() == GOLDEN_V5);
-}
-
-#[test]
-fn the_released_decoder_refuses_version_6() {
-    assert_eq!(decode(GOLDEN, NAME).unwrap_err().fault, Fault::NewerVersion { seen: 6, known: 5 });
+    assert!(state.with_routed(slots).encode() == GOLDEN_V5);
 }
 
 #[test]
@@ -148,19 +137,18 @@ fn invalid_entries_are_refused() {
     for (expected, change) in changes {
         let mut file = full_file();
         change(&mut file.opaque_entries);
-        let fault =
-            decode_up_to_version(LATEST_VERSION, &sealed(&body(&file)), NAME).unwrap_err().fault;
+        let fault = decode(&sealed(&body(&file)), NAME).unwrap_err().fault;
         assert!(fault.to_string().contains(expected), "{fault}");
     }
     let mut largest = full_file();
     largest.opaque_entries[0].checkpoint.bytes = vec![7; 1 << 20];
-    assert_eq!(decode_up_to_version(LATEST_VERSION, &largest.encode(), NAME).unwrap(), largest);
+    assert_eq!(decode(&largest.encode(), NAME).unwrap(), largest);
 }
 
 #[test]
-fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
+fn the_newest_entry_of_each_kind_wins() {
     let mut other = StateFile { opaque_entries: vec![entry("random", 9)], ..full_file() };
-    other.state.shard = 1;
+    other.shard = 1;
     let mut files = StateFiles::default();
     files.add("orders", 1, "orders.1.state".into(), Ok(&other.encode()));
     files.add("orders", 5, NAME.into(), Ok(GOLDEN));
@@ -168,11 +156,6 @@ fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
     let newest: Vec<_> = newest.map(|(file, entry)| (file.shard, entry.clone())).collect();
     assert_eq!(newest, [(5, entry("file", 4)), (1, entry("random", 9))]);
     assert!(files.newest_opaque("audit").is_empty());
-
-    let state = SourceState { feeds: Vec::new(), ..full_state() };
-    let rewritten =
-        decode_up_to_version(LATEST_VERSION, &files.of("orders").rewrite(&state), NAME).unwrap();
-    assert_eq!(rewritten, StateFile { state, ..full_file() });
 }
 
 /// A file whose first slot has a finished and an unfinished snapshot, and an excluded column.
@@ -204,9 +187,7 @@ fn file_with_snapshots() -> StateFile {
 fn version_7_files_stay_readable_and_writable() {
     let file = file_with_snapshots();
     assert!(file.encode() == GOLDEN_V7, "the bytes of version 7 changed: that needs an 8");
-    assert_eq!(decode_up_to_version(LATEST_VERSION, GOLDEN_V7, NAME).unwrap(), file);
-    let refused = decode_up_to_version(6, GOLDEN_V7, NAME).unwrap_err().fault;
-    assert_eq!(refused, Fault::NewerVersion { seen: 7, known: 6 });
+    assert_eq!(decode(GOLDEN_V7, NAME).unwrap(), file);
 }
 
 #[test]
@@ -214,9 +195,9 @@ fn a_slot_is_read_and_rewritten_with_its_snapshots() {
     let file = file_with_snapshots();
     let mut files = StateFiles::default();
     files.add("orders", 5, NAME.into(), Ok(&file.encode()));
-    let state = SourceState { captures: Vec::new(), ..full_state() };
-    assert_eq!(StateFile::new(state, files.newest_slots("orders")).snapshots, file.snapshots);
-    assert!(files.of("orders").rewrite(&file.state) == file.encode());
+    let state = StateFile { captures: Vec::new(), ..full_state() };
+    assert_eq!(state.with_routed(files.newest_slots("orders")).snapshots, file.snapshots);
+    assert!(files.usable().map(StateFile::encode).eq([file.encode()]));
 }
 
 #[test]
@@ -235,13 +216,13 @@ fn invalid_snapshots_are_refused() {
     for change in changes {
         let mut file = file_with_snapshots();
         change(&mut file.snapshots);
-        let body = BodyV7::new(BodyV6::new(&file.state, &file.opaque_entries), &file.snapshots);
+        let body = BodyV7::new(&file);
         let image = format::add_header_and_padding(
             LATEST_VERSION,
             1,
             &rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap(),
         );
-        let fault = decode_up_to_version(LATEST_VERSION, &image, NAME).unwrap_err().fault;
+        let fault = decode(&image, NAME).unwrap_err().fault;
         assert!(matches!(fault, Fault::Inconsistent { .. }), "{fault}");
     }
 }

@@ -4,17 +4,17 @@
 use serde::Serialize;
 
 use crate::batch::TopicName;
-use crate::statefile::{CaptureCounters, CaptureState, LsnGap, RoutedTable, SourceState};
+use crate::statefile::{CaptureCounters, CaptureState, LsnGap, RoutedTable, StateFile};
 
 /// The newest entry of every slot in the files of one source, in order of name. Ties as in
 /// [`super::newest_feeds`].
-pub fn newest_captures<'a>(files: impl IntoIterator<Item = &'a SourceState>) -> Vec<CaptureState> {
+pub fn newest_captures<'a>(files: impl IntoIterator<Item = &'a StateFile>) -> Vec<CaptureState> {
     winners(files).into_iter().map(|(_, capture)| capture.clone()).collect()
 }
 
 pub(in crate::statefile) fn winners<'a>(
-    files: impl IntoIterator<Item = &'a SourceState>,
-) -> Vec<(&'a SourceState, &'a CaptureState)> {
+    files: impl IntoIterator<Item = &'a StateFile>,
+) -> Vec<(&'a StateFile, &'a CaptureState)> {
     super::newest(files, |file| &file.captures, |it| (&it.slot, it.version(), it.clean_stop))
 }
 
@@ -127,7 +127,7 @@ pub fn lsn_text(lsn: u64) -> String {
     format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
 }
 
-pub(super) fn report(file: &SourceState, capture: &CaptureState) -> CaptureReport {
+pub(super) fn report(file: &StateFile, capture: &CaptureState) -> CaptureReport {
     let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } = capture.counters;
     CaptureReport {
         slot: capture.slot.clone(),
@@ -182,8 +182,8 @@ mod tests {
     use super::super::super::samples::{fresh_capture, full_capture, full_state};
     use super::*;
 
-    fn on_shard(shard: u16, captures: Vec<CaptureState>) -> SourceState {
-        SourceState { shard, captures, ..full_state() }
+    fn on_shard(shard: u16, captures: Vec<CaptureState>) -> StateFile {
+        StateFile { shard, captures, ..full_state() }
     }
 
     #[test]

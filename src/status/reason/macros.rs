@@ -1,12 +1,5 @@
 //! The macros that define the reasons.
 
-/// Lays out a cause and its remedies as the string in the field `advice` of a reason.
-macro_rules! template {
-    () => { "" };
-    ("" => $only:literal) => { $only };
-    ($cause:tt => $($remedy:literal),+) => { concat!($cause, "\n", $("\n", $remedy),+) };
-}
-
 /// The audience that is named after `if`, or else every source.
 macro_rules! audience {
     () => {
@@ -19,10 +12,9 @@ macro_rules! audience {
 
 /// A cause and its remedies as a list.
 macro_rules! definition {
-    () => { Definition { key: "", cause: "", remedies: &[] } };
+    () => { Definition { cause: "", remedies: &[] } };
     ($cause:tt => $($(if $audience:ident)? $remedy:literal),+) => {
         Definition {
-            key: template!($cause => $($remedy),+),
             cause: $cause,
             remedies: &[$((audience!($($audience)?), $remedy)),+],
         }
@@ -39,12 +31,10 @@ macro_rules! reasons {
         $($($(#[doc = $doc])+ pub const $name: Reason = Reason {
             code: $code,
             status: Status::$status,
-            advice: template!($($cause => $($remedy),+)?),
+            advice: &definition!($($cause => $($(if $audience)? $remedy),+)?),
         };)*)*
         /// All reason codes.
         pub const ALL: &[Reason] = &[$($($name,)*)*];
-        pub(crate) const DEFINITIONS: &[Definition] =
-            &[$($(definition!($($cause => $($(if $audience)? $remedy),+)?),)*)*];
         #[cfg(test)]
         pub(crate) const NAMED: &[(&str, Reason)] = &[$($((stringify!($name), $name),)*)*];
         /// The reasons of each section of the manual, with their comments.
@@ -60,10 +50,10 @@ macro_rules! variants {
         $(#[$doc:meta])*
         $name:ident = $base:ident, $cause:tt => $($(if $audience:ident)? $remedy:literal),+;
     )*) => {
-        $($(#[$doc])* pub(crate) const $name: Reason =
-            Reason { advice: template!($cause => $($remedy),+), ..$base };)*
-        pub(crate) const VARIANT_DEFINITIONS: &[Definition] =
-            &[$(definition!($cause => $($(if $audience)? $remedy),+)),*];
+        $($(#[$doc])* pub(crate) const $name: Reason = Reason {
+            advice: &definition!($cause => $($(if $audience)? $remedy),+),
+            ..$base
+        };)*
         #[cfg(test)]
         pub(crate) const VARIANTS: &[(&str, Reason)] = &[$((stringify!($name), $name)),*];
     };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 use ureq::Agent;
 
 use crate::support::{Port, eventually, require_program};

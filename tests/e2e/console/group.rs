@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use tidegate::admin::STATUS_SCHEMA;
+use tidegate::internals::STATUS_SCHEMA;
 
 use super::MARKUP;
 use super::browser::Browser;

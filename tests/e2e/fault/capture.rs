@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use tidegate::batch::TopicName;
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Control, Fault, Restart, Scope, Times};
 
 use super::witness::{self, Change, Truth, UNDONE};

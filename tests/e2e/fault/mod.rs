@@ -22,7 +22,7 @@ use crate::support::{
 use fastrand::Rng;
 use mischief::{Mischief, withhold_ack};
 use tidegate::batch::TopicName;
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Fault, Restart, Scope};
 
 const PARTITIONS: u32 = 4;

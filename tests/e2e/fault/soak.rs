@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Restart, Scope, Times};
 
 use super::capture::{Done, EVENTS, HOT, commit, group, rows, undone, updates};

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use socket2::SockRef;
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 
 use super::{
     ACCEPTED, BLOCK, Bench, EVICTION, Ends, LOGIN, PATIENCE, bytes_before_reset, plain_block, send,
@@ -117,7 +117,7 @@ fn a_gateway_counts_every_reset_and_logs_the_first_ones_of_each_cause() {
     let log = eventually(PATIENCE, &line, || {
         Some(bench.gateway.lines().concat()).filter(|log| log.contains(&line))
     });
-    assert_eq!(log.matches("node_failed").count(), tidegate::cli::log::BURST as usize, "{log}");
+    assert_eq!(log.matches("node_failed").count(), tidegate::internals::BURST as usize, "{log}");
 }
 
 #[test]

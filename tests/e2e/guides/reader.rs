@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 
 use super::page::Page;
 use super::places::Places;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Fault, Scope, Times};
 
 use super::{BOUND, Rig, head};

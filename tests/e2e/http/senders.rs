@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use tidegate::internals::send_signal;
 use tidegate::loopback::{Fault, Scope, Times};
-use tidegate::shard::driver::child::send_signal;
 
 use super::{BOUND, Rig, head};
 use crate::support::stage::limit;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidegate::cli::demo::process::Signal;
 use tidegate::iggy_wire::TopicOption;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Fault, Message, Scope, Times};
 
 use super::{Rig, THEN, limit, number, ready, text};

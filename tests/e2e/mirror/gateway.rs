@@ -2,7 +2,7 @@
 //!
 //! `TIDEGATE_TEST_GATEWAY=1` also runs every other test of a mirror through gateways.
 
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Message, ServerVersion};
 
 use super::{Rig, THEN, each, limit, loopbacks, ready, source, text};

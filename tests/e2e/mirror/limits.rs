@@ -7,9 +7,8 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use socket2::{Domain, SockAddr, Socket, Type};
+use tidegate::internals::{forgo_huge_pages, read_state_files};
 use tidegate::loopback::Message;
-use tidegate::shard::driver::files::read_all;
-use tidegate::shard::driver::limits::forgo_huge_pages;
 
 use super::{Rig, THEN, limit, loopbacks, number, ready, source};
 use crate::support::{
@@ -318,8 +317,8 @@ fn a_clock_that_is_set_moves_no_position_and_no_wait() {
         rig.copied(&mut daemon);
         eventually(limit(), "a save that is dated by the clock as it was set", || {
             let now = UNIX_EPOCH.elapsed().ok()?.as_secs().checked_add_signed(ahead)?;
-            let files = read_all(&rig.home.state_dir()).ok()?;
-            let mut states = files.into_iter().filter_map(|file| file.state.ok());
+            let files = read_state_files(&rig.home.state_dir()).ok()?;
+            let mut states = files.iter().filter_map(|file| file.state.clone().ok());
             when(states.any(|state| (state.saved_at / 1_000_000).abs_diff(now) < 600))
         });
         (0..2).for_each(|partition| drop(rig.reason(&mut daemon, partition, "")));

@@ -56,7 +56,7 @@ fn a_gap_outlasts_a_kill_and_a_reset_and_ends_with_its_acknowledgement() {
     ready(&mut daemon);
     assert!(run(&rig, "status", "10 lost (gap)").contains("mirror --through 1`"));
     assert!(daemon.get("/metrics").unwrap().1.contains(&format!("{METRIC} 1")));
-    let schema: Value = serde_json::from_str(tidegate::admin::STATUS_SCHEMA).unwrap();
+    let schema: Value = serde_json::from_str(tidegate::internals::STATUS_SCHEMA).unwrap();
     assert_eq!(violations(&schema, &schema, &daemon.status().unwrap(), "$"), [""; 0]);
     daemon.stop();
 

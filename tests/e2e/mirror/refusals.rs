@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tidegate::batch::TopicName;
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 
 use super::{Rig, ready};
 use crate::support::{Daemon, Home, Pair};

@@ -1,12 +1,11 @@
 //! Checks that no secret leaks into the daemon's files, or from its memory when it dies.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
+use std::{fs, io};
 
-use tidegate::cli::demo::process::Process;
+use tidegate::internals::Process;
 
 use super::{Rig, limit, ready};
 use crate::support::{ADMIN_TOKEN, Daemon, Pair, eventually, require_program, skipped, when};

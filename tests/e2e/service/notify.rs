@@ -6,7 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::time::Duration;
 
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Fault, Scope};
 
 use crate::support::stage::limit;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use tidegate::ingest::postgres_cdc::ids::cdc_id;
+use tidegate::internals::cdc_id;
 use tidegate::loopback::faults::{Fault, Scope, Times};
 use tidegate::pg_wire::Lsn;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::Control;
 use tidegate::loopback::faults::{Fault, Scope, Times};
 use tidegate::pg_wire::Lsn;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tidegate::cli::demo::process::Signal;
+use tidegate::internals::Signal;
 use tidegate::loopback::{Fault, Scope, Times};
 
 use super::switches::row_ids;

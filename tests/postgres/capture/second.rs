@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tidegate::config::{Decoder, Operations, Tables};
-use tidegate::ingest::postgres_cdc::{Item, Op, Position, Spill, Stream, StreamOptions};
+use tidegate::config::{Decoder, Operations};
+use tidegate::internals::{
+    IoDriver, Item, Op, Position, Spill, Stream, StreamSettings, TableSelection,
+};
 use tidegate::loopback::faults::{Fault, Scope};
 use tidegate::pg_wire::frame::Messages;
 use tidegate::pg_wire::{Lsn, replication};
-use tidegate::shard::driver::runtime::IoDriver;
 
 use super::switches::{named, row_ids};
 use super::tape::{Tape, data, ops, tables};
@@ -202,9 +203,9 @@ fn the_highest_protocol_of_version_18_says_the_same() {
          begin; insert into orders values (2000, '', ''); rollback; \
          insert into orders values (401, '', '')",
     );
-    let options = StreamOptions {
+    let options = StreamSettings {
         decoder: Decoder::PgOutput,
-        tables: Tables::All,
+        tables: TableSelection::all(),
         operations: Operations { insert: true, update: true, delete: true, truncate: true },
         snake_case_columns: false,
         binary: false,

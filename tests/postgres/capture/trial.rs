@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command};
 
-use tidegate::shard::driver::child::send_signal;
+use tidegate::internals::send_signal;
 
 use super::servers::{BOUND, ORDERS, insert};
 use crate::support::eventually;

@@ -3,7 +3,7 @@
 use crate::pg_wire::Lsn;
 use crate::shard::admin_command::Abandon;
 use crate::shard::event::Input;
-use crate::shard::snapshot::CaptureSnapshot;
+use crate::shard::snapshot::RoutedReport;
 use crate::status::Status;
 
 use crate::sim::control::tell;
@@ -21,7 +21,7 @@ pub struct Operator {
 
 impl Operator {
     /// Reads the status, and takes one action for each capture that needs it.
-    pub fn act(&mut self, world: &mut World, daemon: &mut Daemon, shown: &[CaptureSnapshot]) {
+    pub fn act(&mut self, world: &mut World, daemon: &mut Daemon, shown: &[RoutedReport]) {
         self.read_answers(world);
         for capture in shown {
             match capture.condition.status {
@@ -33,7 +33,7 @@ impl Operator {
     }
 
     /// Follows the advice of a stopped capture.
-    fn obey(&mut self, world: &mut World, daemon: &mut Daemon, capture: &CaptureSnapshot) {
+    fn obey(&mut self, world: &mut World, daemon: &mut Daemon, capture: &RoutedReport) {
         let reason = capture.condition.reason;
         let is_excused = world.postgres.excuses.contains(reason);
         assert!(is_excused, "stopped without a cause: {capture:#?}");
@@ -41,14 +41,14 @@ impl Operator {
             return daemon.control.restart(world, &capture.source);
         }
         if reason == "slot_lost" {
-            world.postgres.slots.remove(&*capture.slot);
+            world.postgres.slots.remove(&*super::slot(capture).slot);
         }
         self.accepts_gap = true;
     }
 
     /// Abandons the stuck batches, up to the end that the status shows or all of them.
-    fn give_up(&mut self, world: &mut World, daemon: &Daemon, capture: &CaptureSnapshot) {
-        let Some(oldest) = capture.oldest_pending else { return };
+    fn give_up(&mut self, world: &mut World, daemon: &Daemon, capture: &RoutedReport) {
+        let Some(oldest) = super::slot(capture).oldest_pending else { return };
         if capture.condition.reason != "destination_refused" {
             return;
         }
@@ -58,7 +58,7 @@ impl Operator {
         let range = Abandon { oldest, through };
         let clock = world.agenda.clock();
         let is_home = |shard: &Shard| {
-            shard.pipeline.captures(clock).iter().any(|other| other.id == capture.id)
+            shard.pipeline.routed_reports(clock).iter().any(|other| other.id == capture.id)
         };
         let shard = daemon.shards.iter().position(is_home).expect("it is shown");
         let shard = u16::try_from(shard).expect("few shards");

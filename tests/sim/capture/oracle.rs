@@ -7,7 +7,7 @@ use crate::ingest::postgres_cdc::ids::cdc_id;
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
 use crate::loopback::Crash;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::CaptureSnapshot;
+use crate::shard::snapshot::RoutedReport;
 use crate::statefile::CaptureState;
 
 use super::policy::{Place, Policy};
@@ -205,8 +205,8 @@ impl Expected {
     }
 
     /// Everything is done, and the counters say so.
-    pub fn judge(&mut self, policy: &Policy, world: &mut World, shown: &CaptureSnapshot) {
-        self.check(policy, world, shown.confirmed);
+    pub fn judge(&mut self, policy: &Policy, world: &mut World, shown: &RoutedReport) {
+        self.check(policy, world, super::slot(shown).confirmed);
         let lost = self.rows.iter().filter(|row| row.copies == 0 && !row.is_excused);
         let lost: Vec<(u64, u64)> = lost.map(|row| (row.final_lsn, row.ordinal)).collect();
         assert!(lost.is_empty(), "{} lacks {lost:x?}", policy.slot);

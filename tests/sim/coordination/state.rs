@@ -6,7 +6,7 @@ use crate::batch::{DeltaPiece, Fingerprint, SourceKey, TopicName};
 use crate::coordination::{Record, TopicFilter, Unit};
 use crate::statefile::control::TopicPair;
 use crate::statefile::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RoutedState};
-use crate::statefile::{FeedState, LastMessage, SourceState, StateFile};
+use crate::statefile::{FeedState, LastMessage, StateFile};
 
 /// Every other source is routed.
 pub const MIRROR: &str = "mirror";
@@ -118,6 +118,6 @@ pub fn file(
     }
     let source = source.clone();
     let captures = Vec::new();
-    let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
-    StateFile::new(state, routed)
+    let state = StateFile { feeds, captures, ..StateFile::empty(source, 0, 1, 1) };
+    state.with_routed(routed)
 }

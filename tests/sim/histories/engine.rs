@@ -4,8 +4,8 @@
 use crate::batch::TopicName;
 use crate::ingest::iggy_routed;
 use crate::shard::pipeline::Pipeline;
+use crate::statefile::StateFile;
 use crate::statefile::routed::{Checkpoint, RoutedState};
-use crate::statefile::{SourceState, StateFile};
 use crate::status::{Condition, Status};
 use crate::time::Now;
 
@@ -69,7 +69,7 @@ impl Engine {
 }
 
 fn plain_report(shard: &Pipeline, now: Now) -> Option<Report> {
-    let feed = shard.snapshot(now).into_iter().find(|feed| feed.partition == 0)?;
+    let feed = shard.feed_reports(now).into_iter().find(|feed| feed.partition == 0)?;
     Some(Report {
         lag: feed.knows_end.then_some(feed.lag_messages),
         lag_as_of: shard.lag_times(now).of(SOURCE),
@@ -79,7 +79,7 @@ fn plain_report(shard: &Pipeline, now: Now) -> Option<Report> {
 }
 
 fn routed_report(shard: &Pipeline, now: Now) -> Option<Report> {
-    let feed = shard.routed_status_reports(now).pop()?;
+    let feed = shard.routed_reports(now).pop()?;
     Some(Report {
         lag: feed.status.lag_messages,
         lag_as_of: shard.lag_times(now).of(SOURCE),
@@ -102,9 +102,7 @@ pub fn reset_as_advised(disk: &mut Disk, advice: &str) {
     let checkpoint = iggy_routed::rewound(&saved, &topic, partition).expect("its own checkpoint");
     let mut delivery = entry.delivery.clone();
     delivery.epoch += 1;
-    let state = SourceState { generation: old.generation + 1, ..old.clone() };
-    let mut file = StateFile::new(state, [RoutedState { delivery, checkpoint }]);
-    let others = files.opaque(SOURCE, old.shard).iter().filter(|other| *other != entry);
-    file.opaque_entries.extend(others.cloned());
-    disk.replace(&file);
+    let mut file = StateFile { generation: old.generation + 1, ..old.clone() };
+    file.opaque_entries.retain(|other| other != entry);
+    disk.replace(&file.with_routed([RoutedState { delivery, checkpoint }]));
 }

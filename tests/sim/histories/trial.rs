@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::batch::SourceKey;
+use crate::sim::story::advice_of;
 use crate::statefile::control::ControlState;
 use crate::status::losses::LossKind;
 use crate::status::{Status, reason};
@@ -268,7 +269,7 @@ impl Trial {
                 self.sim.obey();
             }
             Engine::Routed => {
-                reset_as_advised(&mut self.sim.world.disk, report.condition.advice);
+                reset_as_advised(&mut self.sim.world.disk, &advice_of(&report.condition));
                 self.oracle.handle_reset();
                 self.sim.start();
             }

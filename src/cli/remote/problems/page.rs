@@ -61,7 +61,7 @@ fn the_manual_has_the_output_of_every_reason() {
     for (section, reasons) in SECTIONS {
         let is_mirror = ["every", "groups", "mirrors"].contains(section);
         let mut blocks = Vec::new();
-        for (reason, _) in reasons.iter().filter(|(reason, _)| !reason.advice.is_empty()) {
+        for (reason, _) in reasons.iter().filter(|(reason, _)| !reason.advice.remedies.is_empty()) {
             blocks.push(printed(if is_mirror { "dr" } else { "app" }, *reason));
             for (name, variant) in variants.extract_if(.., |(_, other)| other.code == reason.code) {
                 let is_routed = ["BROKER", "CHECKPOINT"].iter().any(|kind| name.starts_with(kind));

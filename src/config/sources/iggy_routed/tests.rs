@@ -59,10 +59,3 @@ fn no_message_may_return_to_a_topic_that_the_source_reads() {
     let mut delivery = (*parse(&format!("to = 'a'\n{ONE}{ROUTE}")).unwrap().delivery).clone();
     assert!(delivery.extend_mapping(br#"{"w": "t"}"#).unwrap_err().contains("s/t"));
 }
-
-#[test]
-fn the_released_plan_refuses_transforms() {
-    let text = format!("{HEAD}to = 'b'\n{ONE}{ROUTE}");
-    let error = crate::config::parse(&text, "t.toml", &SystemSecrets).unwrap_err().to_string();
-    assert!(error.contains("transforms: not available"), "{error}");
-}

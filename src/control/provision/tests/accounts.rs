@@ -5,7 +5,8 @@ use crate::admin::fixture::feed;
 use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::config::{Config, SystemSecrets};
 use crate::iggy_wire::PartitionInfo;
-use crate::shard::snapshot::{CopyVerdict, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedReport};
+use crate::status::template::ConditionAdvice;
 
 const FOLLOW: &str = "on_history_changed = \"follow\"\n";
 const LATEST: &str = "initial_offset = \"latest\"\n";
@@ -58,7 +59,7 @@ impl Mirror {
         let options = config.mirror_options("m");
         let now = Now { mono: Millis(0), wall: UnixMicros(fleet::EPOCH) };
         let plan = (config.mirrors[0].clone(), &*options);
-        let mut machine = Provisioner::with_checks(now, plan, saved, control, 1);
+        let mut machine = Provisioner::new(now, plan, saved, control, 1);
         let mut destinations = Destinations::default();
         machine.discover(now, &options.selection, saved, &mut destinations, 1);
         let upstream = [("t".into(), topic(10, &[20, 10]))].into();
@@ -103,8 +104,8 @@ impl Mirror {
             (Side::Upstream, _) => &mut self.upstream,
             (Side::Downstream, Some(copies)) => copies,
             (Side::Downstream, None) => {
-                let error = ConnError::Dial { address: "b:1".into(), why: "refused".into() };
-                return Err(RequestError::Unreachable(error).into());
+                let error = ConnFailure::Dial { address: "b:1".into(), why: "refused".into() };
+                return Err(CallError::Unreachable(error));
             }
         };
         Ok(match call {
@@ -150,7 +151,7 @@ fn every_ending_of_an_uncopied_log_is_reported_once_during_an_outage_or_a_pause(
 
 #[test]
 fn a_purge_is_reported_although_the_feed_begins_in_the_new_log() {
-    let reported = |upstream_end, position| FeedSnapshot {
+    let reported = |upstream_end, position| FeedReport {
         knows_end: true,
         upstream_end,
         position,
@@ -162,9 +163,9 @@ fn a_purge_is_reported_although_the_feed_begins_in_the_new_log() {
         let mut mirror = Mirror::start(FOLLOW, &[], &ControlState::default());
         mirror.run();
         let now = mirror.now;
-        let not_begun = Some(&CopyVerdict::NotBegun);
-        mirror.machine.handle_feed(now, 0, &reported(25, 0), not_begun, None);
-        mirror.machine.handle_feed(now, 0, &reported(end_after, 2), None, None);
+        let not_begun = FeedReport { copy_verdict: Some(CopyVerdict::NotBegun), ..reported(25, 0) };
+        mirror.machine.handle_feed(now, 0, &not_begun);
+        mirror.machine.handle_feed(now, 0, &reported(end_after, 2));
         mirror.show(Some(("t", topic(10, &[end_after, 10]))));
         assert_eq!(mirror.losses, Vec::from_iter(expected), "{end_after}");
     }
@@ -274,5 +275,9 @@ fn a_member_that_may_not_add_partitions_yet_asks_nothing_of_the_operator() {
     mirror.copies = Some([("t".into(), topic(90, &[20, 10]))].into());
     mirror.show(Some(("t", topic(10, &[20, 10, 0]))));
     let waiting = &mirror.machine.findings()[0].condition;
-    assert_eq!(waiting.advice, reason::PARTITIONS_PENDING.advice, "{waiting:?}");
+    assert_eq!(
+        waiting.advice,
+        ConditionAdvice::OfReason(reason::PARTITIONS_PENDING.advice),
+        "{waiting:?}"
+    );
 }

@@ -83,7 +83,7 @@ impl Fleet {
         let plan = MirrorPlan { topics, initial_offset: InitialOffset::Earliest, ..plan(&[]) };
         let plan = (Arc::new(plan), options);
         let seed = self.daemons.len() as u64;
-        let machine = Provisioner::with_checks(self.now(), plan, saved, control, seed);
+        let machine = Provisioner::new(self.now(), plan, saved, control, seed);
         let (feeds, notices) = Default::default();
         self.daemons.push(Daemon { machine, clusters, prefix, feeds, notices });
     }

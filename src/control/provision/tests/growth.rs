@@ -35,7 +35,7 @@ fn a_growth_with_unknown_outcome_is_looked_up_after_settle_and_never_repeated() 
         world.fault = Box::new(move |_, request| match request {
             Request::CreatePartitions { .. } if !failed => {
                 failed = true;
-                Some((applied, RequestError::Failed(Failure::TimedOut)))
+                Some((applied, CallError::Failed(Failure::TimedOut)))
             }
             _ => None,
         });
@@ -59,7 +59,7 @@ fn a_growth_is_not_repeated_while_a_look_up_may_be_older_than_it() {
         world.stale = Some((1900, 1));
         world.fault = Box::new(move |_, request| match request {
             Request::CreatePartitions { .. } if !outcome_known => {
-                Some((true, RequestError::Failed(Failure::Lost)))
+                Some((true, CallError::Failed(Failure::Lost)))
             }
             _ => None,
         });
@@ -87,9 +87,7 @@ fn one_address_of_a_cluster_settles_as_long_as_the_cluster() {
         // A follower answers, so the new partitions appear late.
         world.stale = Some((pause * 1000 - 100, 1));
         world.fault = Box::new(move |_, request| match request {
-            Request::CreatePartitions { .. } => {
-                Some((true, RequestError::Failed(Failure::TimedOut)))
-            }
+            Request::CreatePartitions { .. } => Some((true, CallError::Failed(Failure::TimedOut))),
             _ => None,
         });
         world.run(Duration::from_secs(30));
@@ -107,7 +105,7 @@ fn another_connection_may_lead_to_another_number_of_nodes() {
     world.settle();
     assert_eq!(world.questions, 1);
     world.fault = Box::new(|side, _| {
-        (side == Side::Downstream).then_some((false, RequestError::Failed(Failure::Lost)))
+        (side == Side::Downstream).then_some((false, CallError::Failed(Failure::Lost)))
     });
     world.run(Duration::from_secs(6));
     world.fault = Box::new(|_, _| None);
@@ -122,7 +120,7 @@ fn nothing_changes_while_a_cluster_does_not_say_how_many_nodes_it_has() {
     world.up.put("s", "a", 3, 100);
     world.down.put("copy", "a", 1, 200);
     world.fault = Box::new(|_, request| match request {
-        Request::ClusterMetadata => Some((false, RequestError::Failed(Failure::TimedOut))),
+        Request::ClusterMetadata => Some((false, CallError::Failed(Failure::TimedOut))),
         _ => None,
     });
     world.run(Duration::from_secs(30));
@@ -143,7 +141,7 @@ fn a_feed_that_asks_does_not_shorten_the_wait_after_an_unknown_outcome() {
     world.up.put("s", "a", 3, 100);
     world.down.put("copy", "a", 1, 200);
     world.fault = Box::new(|_, request| match request {
-        Request::CreatePartitions { .. } => Some((false, RequestError::Failed(Failure::TimedOut))),
+        Request::CreatePartitions { .. } => Some((false, CallError::Failed(Failure::TimedOut))),
         _ => None,
     });
     world.settle();

@@ -14,7 +14,12 @@ fn run_limited(world: &mut World, most: usize) {
 }
 
 fn write_sized(world: &mut World, id: u128, bytes: usize) {
-    let routed = world.producer.route(&world.bound, &row(&[Some("a"), Some("s"), None]));
+    let routed = route(
+        &mut world.producer.router,
+        &mut world.producer.destinations,
+        &world.bound,
+        &row(&[Some("a"), Some("s"), None]),
+    );
     let Routed::Destination(dest, choice) = routed else { panic!("{routed:?}") };
     let label = Label { dest, choice, id, origin_us: 1_000 };
     assert_eq!(world.producer.add(label, copy_of(&vec![7; bytes], b"")), Ok(Written::Added));

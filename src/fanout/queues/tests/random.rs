@@ -81,14 +81,14 @@ fn submit(world: &mut World, model: &mut Model, groups: &[(u8, u8, u8)]) {
             (0..u128::from(*count)).map(|n| batch * 1_000 + nth as u128 * 10 + n).collect();
         rows.extend(ids.iter().map(|id| (dest, partition, *id)));
         let target = if hashed {
-            Target::Later(vec![PartitionRequest::Hash(partition + 8); ids.len()])
+            GroupTarget::Later(vec![PartitionRequest::Hash(partition + 8); ids.len()])
         } else {
-            Target::Partition(partition)
+            GroupTarget::Partition(partition)
         };
         made.push(batch_group(dest, target, &ids));
     }
     model.batches.push(rows);
-    world.queues.submit(world.now, &world.destinations, made);
+    world.queues.submit_batch(world.now, &world.destinations, made);
 }
 
 fn send(world: &mut World, model: &mut Model) -> bool {

@@ -159,7 +159,7 @@ fn what_names_a_row_lacks_the_columns_that_are_removed() {
              default_stream = 's'\ndefault_topic = 't'\npartition_key_column = 'email'"
         );
         let mut config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
-        let mut producer = Producer::with_plan(config.routed.remove(0).delivery);
+        let mut producer = Producer::new(config.routed.remove(0).delivery);
         let route = producer.bind("public", "t", &[("email", true)]).unwrap();
         let Ok(message) = TransformedMessage::new(
             &route,
@@ -190,13 +190,10 @@ fn a_refused_message_follows_the_admission_policy() {
             UnreadableCounts { passed_unchanged: 0, refused_messages: 1 }
         );
         rig.producer.close(Default::default());
-        let troubles = rig.producer.troubles(Default::default());
+        let troubles = rig.producer.delivery_problems(Default::default());
         assert_eq!(troubles.len(), held, "{policy}");
-        assert!(
-            troubles
-                .iter()
-                .all(|it| it.reason == UNREADABLE_PAYLOAD_REASON && it.detail.contains("not JSON"))
-        );
+        assert!(troubles.iter().all(|it| it.obstacle.as_str() == UNREADABLE_PAYLOAD_REASON
+            && it.detail.contains("not JSON")));
     }
 }
 

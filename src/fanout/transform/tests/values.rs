@@ -17,7 +17,7 @@ impl Rig {
     /// by the topic to which a replay under `replayed_by` would send it.
     fn written_topics(&mut self, replayed_by: &Arc<DeliveryPlan>) -> Vec<String> {
         let mut topics = Vec::new();
-        for group in self.producer.open_batch.close() {
+        for group in self.producer.open_batch.close_batch() {
             let Content::Batch(batch) = &group.content else { continue };
             let topic = &self.producer.destinations.at(group.dest).topic.topic;
             for message in batch.messages() {

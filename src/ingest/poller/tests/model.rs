@@ -155,7 +155,7 @@ impl Process {
     ) -> Process {
         let mut source = Poller::new("key", &plan_of(routed), saved).unwrap();
         source.scan.capacity = capacity;
-        let producer = Producer::with_plan(routed.delivery.clone());
+        let producer = Producer::new(routed.delivery.clone());
         let (sealed, errors) = Default::default();
         let mut process = Process { source, producer, now, asked: None, sealed, errors };
         process.restart(|_, _| {});

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::config::{PayloadFormat, Tables};
+use crate::config::{PayloadFormat, TableSelection};
 use crate::ingest::postgres::relation::{ColumnDraft, Relations};
 use crate::ingest::postgres::row::{Op, TxHead};
 use crate::pg_wire::oid;
@@ -28,7 +28,7 @@ fn relations(snake_case: bool) -> Relations {
         type_oid: *type_oid,
         key: *key,
     });
-    let mut relations = Relations::new(Tables::All, snake_case);
+    let mut relations = Relations::new(TableSelection::all(), snake_case);
     relations.define(7, "public", "orders", b'd', columns).unwrap();
     relations
 }
@@ -383,7 +383,7 @@ fn a_json_format_needs_a_document_only_in_text_and_bytes() {
         (OWN, None, Some(" {\"n\": 10}"), Some(" {\"n\": 10}")),
         (OWN, None, None, Some("null")),
     ] {
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         if let Some(base) = base {
             relations.learn_type(OWN, "", base).unwrap();
         }

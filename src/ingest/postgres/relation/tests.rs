@@ -1,7 +1,7 @@
 //! Versions, names and keys of relations.
 
 use super::*;
-use crate::config::Tables;
+use crate::config::TableSelection;
 use crate::ingest::postgres_cdc::test_decoding::FactColumn;
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::pgoutput::{self, Message};
@@ -17,7 +17,7 @@ fn define(relations: &mut Relations, oid: u32, name: &str, columns: &[ColumnDraf
 
 #[test]
 fn keys_of_any_length_are_appended_whole() {
-    let mut relations = Relations::new(Tables::All, false);
+    let mut relations = Relations::new(TableSelection::all(), false);
     for length in 1..64 {
         let name = "n".repeat(length);
         let draft = ColumnDraft { name: &name, type_oid: 25, key: false };
@@ -37,7 +37,7 @@ fn keys_of_any_length_are_appended_whole() {
 
 #[test]
 fn the_same_description_keeps_its_version_and_any_change_gets_a_new_one() {
-    let mut relations = Relations::new(Tables::All, false);
+    let mut relations = Relations::new(TableSelection::all(), false);
     let (a, b) = (column("a"), column("b"));
     let first = define(&mut relations, 7, "t", &[a, b]);
     assert_eq!(define(&mut relations, 7, "t", &[a, b]), first);
@@ -62,7 +62,7 @@ fn the_same_description_keeps_its_version_and_any_change_gets_a_new_one() {
 
 #[test]
 fn names_are_shown_as_json_whatever_is_in_them() {
-    let mut relations = Relations::new(Tables::All, false);
+    let mut relations = Relations::new(TableSelection::all(), false);
     define(&mut relations, 7, "We \"ird.Tbl", &[column("na\"me"), column("ünï")]);
     let relation = relations.get(7).unwrap();
     assert_eq!(relation.table, "public.We \"ird.Tbl");
@@ -84,7 +84,7 @@ fn snake_case_is_that_of_iggys_source_and_never_joins_two_columns() {
     ] {
         assert_eq!(snake_case(name), snake);
     }
-    let mut relations = Relations::new(Tables::All, true);
+    let mut relations = Relations::new(TableSelection::all(), true);
     define(&mut relations, 7, "t", &[column("user_id"), column("userId"), column("UserId")]);
     let keys: Vec<_> = relations.get(7).unwrap().columns.iter().map(|c| &c.json_key).collect();
     assert_eq!(keys, [&b",\"user_id\":"[..], b",\"userId\":", b",\"UserId\":"]);
@@ -92,7 +92,7 @@ fn snake_case_is_that_of_iggys_source_and_never_joins_two_columns() {
 
 #[test]
 fn a_table_that_lost_its_key_says_so() {
-    let mut relations = Relations::new(Tables::All, false);
+    let mut relations = Relations::new(TableSelection::all(), false);
     let key = ColumnDraft { key: true, ..column("id") };
     for (identity, draft, expected) in [
         (b'd', key, true),
@@ -111,7 +111,7 @@ fn a_table_that_lost_its_key_says_so() {
 #[test]
 fn only_configured_tables_are_captured() {
     let table = TableName { schema: "public".into(), name: "t".into() };
-    let mut relations = Relations::new(Tables::List(vec![table]), false);
+    let mut relations = Relations::new(TableSelection::of(vec![table]), false);
     define(&mut relations, 7, "t", &[]);
     define(&mut relations, 8, "T", &[]);
     assert!(relations.get(7).unwrap().captured && !relations.get(8).unwrap().captured);
@@ -119,7 +119,7 @@ fn only_configured_tables_are_captured() {
 
 #[test]
 fn endless_new_tables_end_the_connection_and_not_the_memory() {
-    let mut relations = Relations::new(Tables::All, false);
+    let mut relations = Relations::new(TableSelection::all(), false);
     for oid in 0..MAX_RELATIONS as u32 {
         define(&mut relations, oid, "t", &[]);
     }
@@ -150,7 +150,7 @@ fn a_full_identity_is_narrowed_to_the_primary_key_that_is_known() {
         let Ok(Message::Relation { relation, .. }) = pgoutput::decode(&bytes, false) else {
             panic!("no relation")
         };
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         relations.restart(facts);
         relations.learn(&relation, false).unwrap();
         let found = relations.get(7).unwrap().columns.iter().filter(|column| column.key);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::column_rules::tests::parse;
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::pg_io::PgEvent;
 use crate::ingest::postgres::columns::labels::message_id_from_value;
@@ -28,7 +28,8 @@ impl Capture {
     /// After a set-up that found table 7, `users (id, ssn, name)`.
     fn new(keys: &str) -> Capture {
         let selector = ColumnSelector::new(parse(keys).unwrap(), true, Vec::new());
-        let mut capture = Capture { selector, relations: Relations::new(Tables::All, true) };
+        let mut capture =
+            Capture { selector, relations: Relations::new(TableSelection::all(), true) };
         capture.set_up("users", "id ssn name").unwrap();
         capture
     }

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use super::released::{Finding, Refusal};
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
     CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName,
     TableSelection,
 };
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::test_decoding::TableFact;
 use crate::pg_wire::Lsn;
@@ -17,7 +17,7 @@ use crate::pg_wire::replication::publication_list;
 
 /// A capture's requirements on its database.
 #[derive(Clone, Debug)]
-pub(crate) struct SetupSettings {
+pub struct SetupSettings {
     /// Slot, `[a-z0-9_]{1,63}`.
     pub slot: String,
     /// Publication; not used by test_decoding.
@@ -169,7 +169,7 @@ pub enum Step {
     /// Save the result, then start streaming.
     Ready(Box<SetupDone>),
     /// The capture cannot start.
-    Refused(Refusal),
+    Refused(Box<Finding>),
     /// End of a check.
     Checked(Vec<Finding>),
 }

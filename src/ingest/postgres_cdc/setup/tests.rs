@@ -8,7 +8,7 @@ use super::fixture::{
     table_record,
 };
 use super::*;
-use crate::config::Tables;
+use crate::config::TableSelection;
 
 impl Fake {
     fn with_slot(mut self, name: &str, value: Option<&str>) -> Fake {
@@ -28,7 +28,7 @@ impl Fake {
         self
     }
 
-    fn run(&mut self, options: SetupOptions) -> Step {
+    fn run(&mut self, options: SetupSettings) -> Step {
         let mut setup = Setup::new(options);
         let mut step = setup.begin();
         loop {
@@ -52,15 +52,15 @@ impl Fake {
     }
 }
 
-fn options() -> SetupOptions {
-    let mut options = SetupOptions::new("slot", "pub");
-    options.tables = Tables::List(vec![table("orders")]);
+fn options() -> SetupSettings {
+    let mut options = SetupSettings::new("slot", "pub");
+    options.tables = TableSelection::of(vec![table("orders")]);
     options
 }
 
-fn saved(end: &str) -> SetupOptions {
+fn saved(end: &str) -> SetupSettings {
     let saved = Saved { system_id: SYSTEM, timeline: 1, end_lsn: lsn(end) };
-    SetupOptions { saved: Some(saved), database: Some("shop".into()), ..options() }
+    SetupSettings { saved: Some(saved), database: Some("shop".into()), ..options() }
 }
 
 fn ready(step: Step) -> SetupDone {
@@ -70,9 +70,9 @@ fn ready(step: Step) -> SetupDone {
     }
 }
 
-fn refused(step: Step) -> Refusal {
+fn refused(step: Step) -> Finding {
     match step {
-        Step::Refused(refusal) => refusal,
+        Step::Refused(refusal) => *refusal,
         other => panic!("{other:?}"),
     }
 }
@@ -121,7 +121,7 @@ fn a_slot_without_a_saved_position_starts_where_it_was_confirmed() {
 
 #[test]
 fn options_of_the_start_follow_the_configuration_and_the_columns() {
-    let streaming = SetupOptions { streaming: true, binary: true, ..saved("0/4000") };
+    let streaming = SetupSettings { streaming: true, binary: true, ..saved("0/4000") };
     let done = ready(Fake::set_up().run(streaming.clone()));
     assert!(done.binary);
     assert!(done.start_sql.ends_with(
@@ -140,7 +140,7 @@ fn options_of_the_start_follow_the_configuration_and_the_columns() {
 
 #[test]
 fn test_decoding_needs_no_publication_and_learns_the_tables() {
-    let lines = SetupOptions { decoder: Decoder::TestDecoding, ..saved("0/4000") };
+    let lines = SetupSettings { decoder: Decoder::TestDecoding, ..saved("0/4000") };
     let mut fake = Fake::set_up().with_slot("plugin", Some("test_decoding"));
     fake.publications.clear();
     let done = ready(fake.run(lines));
@@ -151,8 +151,8 @@ fn test_decoding_needs_no_publication_and_learns_the_tables() {
     assert!(!fake.asked.iter().any(|ask| ask.sql.contains("'pub'")));
     let mut fake = Fake::set_up().with_slot("plugin", Some("test_decoding"));
     fake = fake.with_table("kind", "p");
-    let lines = SetupOptions { decoder: Decoder::TestDecoding, ..saved("0/4000") };
-    assert_eq!(refused(fake.run(lines)).code(), "partition_root");
+    let lines = SetupSettings { decoder: Decoder::TestDecoding, ..saved("0/4000") };
+    assert_eq!(refused(fake.run(lines)).code, "partition_root");
 }
 
 #[test]
@@ -170,19 +170,19 @@ fn a_new_timeline_is_followed_from_a_position_at_or_before_its_fork() {
     assert_eq!(done.timelines.of(lsn("0/4000")), 2);
 
     let refusal = refused(promoted("1\t0/3FFF\treason").run(saved("0/4000")));
-    assert_eq!(refusal.code(), "timeline_forked");
+    assert_eq!(refusal.code, "timeline_forked");
     assert!(refusal.to_string().contains("0/3FFF") && refusal.to_string().contains("0/4000"));
 
     let mut behind = saved("0/4000");
     behind.saved.as_mut().unwrap().timeline = 3;
-    assert_eq!(refused(promoted("").run(behind.clone())).code(), "timeline_unknown");
+    assert_eq!(refused(promoted("").run(behind.clone())).code, "timeline_unknown");
     behind.saved.as_mut().unwrap().timeline = 1;
     let mut fake = promoted("");
     fake.history = Err(error("58P01", "could not open file"));
-    assert_eq!(refused(fake.clone().run(behind.clone())).code(), "timeline_history");
+    assert_eq!(refused(fake.clone().run(behind.clone())).code, "timeline_history");
     behind.saved.as_mut().unwrap().timeline = 2;
     assert_eq!(ready(fake.run(behind)).notes[0].code, "timeline_history");
-    assert_eq!(refused(promoted("nonsense").run(saved("0/4000"))).code(), "unexpected_answer");
+    assert_eq!(refused(promoted("nonsense").run(saved("0/4000"))).code, "unexpected_answer");
 }
 
 fn partitioned() -> Fake {
@@ -207,18 +207,18 @@ fn partitions_come_under_the_name_of_their_root() {
     fake.publications = vec![publication_record("pub")];
     fake.published = vec![published("orders_2024")];
     let refusal = refused(fake.run(options()));
-    assert_eq!(refusal.code(), "partition_root");
-    assert!(refusal.0.fix.contains("publish_via_partition_root = true"));
+    assert_eq!(refusal.code, "partition_root");
+    assert!(refusal.fix.to_string().contains("publish_via_partition_root = true"));
     fake.published = vec![published("orders")];
     ready(fake.run(options()));
     let mut keyless = partitioned();
     set(&mut keyless.tables[1], "has_key", "f");
-    assert_eq!(refused(keyless.run(options())).code(), "replica_identity");
+    assert_eq!(refused(keyless.run(options())).code, "replica_identity");
 }
 
 #[test]
 fn a_check_changes_nothing_and_finds_everything() {
-    let check = SetupOptions { check: true, ..options() };
+    let check = SetupSettings { check: true, ..options() };
     let mut fake = Fake::healthy()
         .with_server("wal_level", "replica")
         .with_server("keep_size", "-1")
@@ -245,9 +245,9 @@ fn a_check_changes_nothing_and_finds_everything() {
         ]
     );
     assert_eq!(fake.changes(), [""; 0]);
-    assert!(findings.iter().all(|f| f.level < Level::Wait || !f.fix.is_empty()));
+    assert!(findings.iter().all(|f| f.level < Level::Wait || !f.fix.to_string().is_empty()));
     let mut fine = Fake::set_up().with_server("keep_size", "1");
-    let Step::Checked(findings) = fine.run(SetupOptions { check: true, ..saved("0/4000") }) else {
+    let Step::Checked(findings) = fine.run(SetupSettings { check: true, ..saved("0/4000") }) else {
         panic!("a check")
     };
     assert_eq!(findings.iter().map(|f| f.code).collect::<Vec<_>>(), ["long_values"]);
@@ -257,9 +257,9 @@ fn a_check_changes_nothing_and_finds_everything() {
 fn lines_in_another_encoding_are_refused_and_converted_values_are_not() {
     let latin = || Fake::healthy().with_server("encoding", "LATIN1");
     ready(latin().run(options()));
-    let lines = SetupOptions { decoder: Decoder::TestDecoding, ..options() };
+    let lines = SetupSettings { decoder: Decoder::TestDecoding, ..options() };
     let Step::Refused(refusal) = latin().run(lines) else { panic!("not refused") };
-    assert_eq!(refusal.code(), "encoding");
+    assert_eq!(refusal.code, "encoding");
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_row_that_only_its_whole_self_identifies_is_told_where_it_is_the_partition_k
     let warned = |identity: &str, has_key: &str, row_keys: bool| {
         let mut fake =
             Fake::set_up().with_table("identity", identity).with_table("has_key", has_key);
-        let done = ready(fake.run(SetupOptions { row_keys, ..saved("0/4000") }));
+        let done = ready(fake.run(SetupSettings { row_keys, ..saved("0/4000") }));
         let asked = fake.asked.iter().any(|ask| ask.sql.contains("a.attname AS column"));
         let with_columns = done.facts.iter().filter(|fact| !fact.columns.is_empty()).count();
         assert_eq!((asked, with_columns), (row_keys, usize::from(row_keys)));
@@ -294,7 +294,8 @@ fn names_cannot_leave_their_quotes() {
     let mut odd = options();
     odd.publication = "My,Pub\"x'".into();
     odd.slot = "slot".into();
-    odd.tables = Tables::List(vec![TableName { schema: "a.b".into(), name: "we\"ird'".into() }]);
+    odd.tables =
+        TableSelection::of(vec![TableName { schema: "a.b".into(), name: "we\"ird'".into() }]);
     let mut fake = Fake::healthy();
     for (name, value) in [("root_schema", "a.b"), ("root_name", "we\"ird'")] {
         set(&mut fake.tables[0], name, value);
@@ -314,10 +315,7 @@ fn names_cannot_leave_their_quotes() {
 
 #[test]
 fn the_end_of_a_stream_is_explained() {
-    let stop = |code, message| match of_stream_error("slot", &error(code, message)) {
-        StreamFailure::Stop(finding) => finding.code,
-        StreamFailure::Retry(finding) => panic!("{finding}"),
-    };
+    let stop = |code, message| of_lasting_error("slot", &error(code, message)).unwrap().code;
     assert_eq!(stop("42704", "replication slot \"publication\" does not exist"), "slot_missing");
     assert_eq!(
         stop("55000", "can no longer get changes from replication slot \"slot\""),
@@ -331,7 +329,7 @@ fn the_end_of_a_stream_is_explained() {
         ("53300", "too many"),
         ("0A000", "logical decoding cannot be used while in recovery"),
     ] {
-        assert!(matches!(of_stream_error("slot", &error(code, message)), StreamFailure::Retry(_)));
+        assert_eq!(of_lasting_error("slot", &error(code, message)), None);
     }
 }
 
@@ -341,13 +339,11 @@ fn what_the_server_says_is_understood_in_any_language() {
         let body = format!("SFEHLER\0VERROR\0C{code}\0MPublikation »pub« fehlt\0R{routine}\0\0");
         ServerError::parse(body.as_bytes()).unwrap()
     };
-    let missing = of_stream_error("slot", &said("42704", "get_publication_oid"));
-    assert!(
-        matches!(missing, StreamFailure::Stop(finding) if finding.code == "publication_younger")
-    );
-    let skipped = of_notice("slot", &said("55000", "LoadPublications"));
+    let missing = of_lasting_error("slot", &said("42704", "get_publication_oid"));
+    assert_eq!(missing.unwrap().code, "publication_younger");
+    let skipped = of_skipped_changes("slot", &said("55000", "LoadPublications"));
     assert_eq!(skipped.unwrap().code, "publication_younger");
-    assert_eq!(of_notice("slot", &said("55000", "CheckPointGuts")), None);
+    assert_eq!(of_skipped_changes("slot", &said("55000", "CheckPointGuts")), None);
     let standby = said("0A000", "CheckLogicalDecodingRequirements");
     assert_eq!(Finding::of_error("creating the slot", &standby).code, "standby");
 }
@@ -357,14 +353,22 @@ fn a_row_the_server_cannot_send_stops_the_loop_after_some_tries() {
     let mut poison = Poison::default();
     let huge = error("54000", "out of memory");
     for at in [Lsn(1), Lsn(2), Lsn(2), Lsn(2), Lsn(2)] {
-        assert_eq!(poison.failed(&huge, at), None);
+        assert_eq!(poison.count_server_error(&huge, at, fixes::SkipTarget::EndOfWal), None);
     }
-    let finding = poison.failed(&huge, Lsn(2)).expect("a finding");
+    let finding =
+        poison.count_server_error(&huge, Lsn(2), fixes::SkipTarget::EndOfWal).expect("a finding");
     assert!(finding.found.contains("5 times") && finding.found.contains("0/2"), "{finding}");
     let mut poison = Poison::default();
     for (code, message) in [("57P01", "terminated"), ("0A000", "while in recovery")] {
         for _ in 0..20 {
-            assert_eq!(poison.failed(&error(code, message), Lsn(2)), None);
+            assert_eq!(
+                poison.count_server_error(
+                    &error(code, message),
+                    Lsn(2),
+                    fixes::SkipTarget::EndOfWal
+                ),
+                None
+            );
         }
     }
 }

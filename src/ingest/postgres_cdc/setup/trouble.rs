@@ -4,7 +4,6 @@
 //! classification relies on the SQLSTATE and the routine.
 
 use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SkipTarget};
-use super::released;
 use crate::ingest::postgres::finding::{Finding, is_in_recovery};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::{Lsn, Notice, ServerError};
@@ -86,12 +85,8 @@ pub struct Poison {
 pub const POISON_TIMES: u32 = 5;
 
 impl Poison {
-    /// Records that the stream ended with `error`, with nothing received after `at`.
-    pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<released::Finding> {
-        self.count_server_error(error, at, SkipTarget::EndOfWal).map(Into::into)
-    }
-
-    /// Like [`Poison::failed`], with the advice to advance the slot to `skip`.
+    /// Records that the stream ended with `error`, with nothing received after `at`. The finding
+    /// advises to advance the slot to `skip`.
     pub(crate) fn count_server_error(
         &mut self,
         error: &ServerError,
@@ -113,12 +108,8 @@ impl Poison {
         ))
     }
 
-    /// Records that the data after `at` failed to decode with `error`.
-    pub fn unreadable(&mut self, error: &str, at: Lsn) -> Option<released::Finding> {
-        self.count_decoding_error(error, at, SkipTarget::EndOfWal).map(Into::into)
-    }
-
-    /// Like [`Poison::unreadable`], with the advice to advance the slot to `skip`.
+    /// Records that the data after `at` failed to decode with `error`. The finding advises to
+    /// advance the slot to `skip`.
     pub(crate) fn count_decoding_error(
         &mut self,
         error: &str,

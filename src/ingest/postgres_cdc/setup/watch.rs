@@ -1,7 +1,6 @@
 //! Monitors how much WAL the slot retains, and how close it is to being invalidated.
 
 use super::facts::records;
-use super::released;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -9,7 +8,7 @@ pub use crate::status::slot::Watch;
 
 impl Watch {
     /// Parses the query result; `None` if the slot is gone.
-    pub fn read(answer: &[Rows]) -> Result<Option<Watch>, released::Finding> {
+    pub fn read(answer: &[Rows]) -> Result<Option<Watch>, Finding> {
         let Some(row) = records("the slot's log", answer).next() else { return Ok(None) };
         let wal_end: Lsn = row.parsed("wal_end")?;
         let behind = |lsn: Option<Lsn>| lsn.map_or(0, |lsn| wal_end.bytes_since(lsn));
@@ -25,7 +24,7 @@ impl Watch {
     }
 
     /// The finding, if the slot's state is alarming.
-    pub fn finding(&self, slot: &str) -> Option<released::Finding> {
+    pub fn finding(&self, slot: &str) -> Option<Finding> {
         let (level, code) = match (self.wal_status.as_str(), &self.invalid) {
             ("lost", _) | (_, Some(_)) => (Level::Refusal, "slot_lost"),
             ("unreserved" | "extended", None) => (Level::Warning, "slot_wal_status"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::encoder::RowEncoder;
 use super::reader::{NonRowEvent, ReplicationReader, StreamReadError};
-use crate::config::{CapturePlan, DeliveryPlan};
+use crate::config::{DeliveryPlan, RoutedPlan};
 use crate::fanout::Failure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::fanout::writer::BatchWriter;
@@ -22,13 +22,13 @@ pub struct RoutingBenchmark {
 }
 
 impl RoutingBenchmark {
-    /// For a plan whose values are read as text.
-    pub fn new(plan: &Arc<CapturePlan>) -> RoutingBenchmark {
-        let mut producer = Producer::with_plan(DeliveryPlan::of(plan));
+    /// For a capture whose values are read as text.
+    pub fn new(plan: &RoutedPlan) -> RoutingBenchmark {
+        let mut producer = Producer::new(plan.delivery.clone());
         producer.start(Millis(0));
-        let settings = plan.to_settings();
-        let reader = ReplicationReader::new(&settings);
-        let encoder = RowEncoder::new(&settings);
+        let settings = plan.capture().expect("the plan of a capture");
+        let reader = ReplicationReader::new(settings);
+        let encoder = RowEncoder::new(settings);
         RoutingBenchmark { reader, encoder, producer, rng: fastrand::Rng::with_seed(1) }
     }
 

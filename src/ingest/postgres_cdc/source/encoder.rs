@@ -338,7 +338,7 @@ impl RowEncoder {
         tx: TxHead,
         ordinal: u64,
     ) -> Result<(), SourceError> {
-        let mut relations = Relations::of(TableSelection::all(), false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         relations.define(0, schema, name, b'd', std::iter::empty()).expect("room for a relation");
         let relation = relations.get(0).expect("the relation was just defined");
         // The envelope reuses its headers while transaction and version stay the same. These
@@ -782,7 +782,7 @@ impl Columns for RowMessage<'_, '_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Tables;
+    use crate::config::TableSelection;
     use crate::ingest::postgres::relation::{ColumnDraft, Relations};
     use crate::pg_wire::pgoutput::{Column, OldKind, TupleBuilder};
 
@@ -794,7 +794,7 @@ mod tests {
 
     #[test]
     fn another_commit_at_the_same_lsn_has_another_position() {
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
         relations.define(7, "public", "t", b'f', drafts.into_iter()).unwrap();
         let form = crate::config::EnvelopePlan::Record;
@@ -811,7 +811,7 @@ mod tests {
 
     #[test]
     fn two_columns_read_together_are_those_read_one_by_one() {
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::new(TableSelection::all(), false);
         let names = ["a", "b", "c", "d", "e"];
         let drafts = names.iter().map(|name| ColumnDraft { name, type_oid: 25, key: false });
         relations.define(7, "public", "t", b'f', drafts).unwrap();

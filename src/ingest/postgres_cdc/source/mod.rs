@@ -106,7 +106,7 @@ pub(crate) struct PostgresCdc {
     domain_types: Vec<Domain>,
     /// The warnings and notes about the server that the last set-up logged, so that a reconnect
     /// does not log them again.
-    logged_findings: Vec<setup::Finding>,
+    logged_findings: Vec<Finding>,
     table_name_check: TableNameCheck,
     /// The entries of `tables` that set-up has waited for, because they did not exist.
     awaited_tables: Vec<TableName>,
@@ -218,7 +218,7 @@ impl PostgresCdc {
         let needs_text = self.capture_stream.error_classifier.needs_text_format
             || self.capture_stream.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
-        let setup = Setup::of(options).with_moves(self.row_move_policy.clone());
+        let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
         let setup = setup.with_awaited(self.awaited_tables.clone());
         let setup = setup.with_snapshot_exclude(self.capture_stream.snapshots.excluded.clone());
         let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
@@ -281,9 +281,9 @@ impl PostgresCdc {
                     self.capture_stream.record_table_definitions(tables, done.wal_end, from);
                 return self.finish_setup(cx, *done, from, must_save);
             }
-            Step::Refused(_) => {
+            Step::Refused(finding) => {
                 self.awaited_tables = setup.take_awaited();
-                return setup.take_findings().pop().map(refused).map_or(Ok(()), Err);
+                return Err(refused(*finding));
             }
             // Set-up returns this step only for `tidegate check`, never for a running source.
             Step::Checked(_) => {}
@@ -300,8 +300,9 @@ impl PostgresCdc {
     ) -> CaptureResult {
         let logged_findings = std::mem::replace(&mut self.logged_findings, done.notes.clone());
         for note in done.notes.iter().filter(|note| !logged_findings.contains(note)) {
-            let fix = AdviceNames::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
-            let text = format!("{}: {}", note.code, setup::Finding { fix, ..note.clone() });
+            let names = AdviceNames::of(&self.plan.key).with("slot", &self.plan.slot);
+            let fix = names.fill(&note.fix.to_string()).into();
+            let text = format!("{}: {}", note.code, Finding { fix, ..note.clone() });
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }
         // If the server's WAL history has changed, the LSN of the transaction being abandoned could

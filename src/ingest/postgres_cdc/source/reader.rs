@@ -110,7 +110,7 @@ impl ReplicationReader {
             spool_memory: MAX_UNCOMMITTED_MEMORY_BYTES,
         };
         ReplicationReader {
-            stream_decoder: Stream::of(options, Position::default()),
+            stream_decoder: Stream::new(options, Position::default()),
             lag_estimator: Backlog::default(),
             logical_message_router: None,
             read_buffer: ReadBuffer::default(),

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::*;
-use crate::config::{self, CapturePlan, SecretError, Secrets};
+use crate::config::{self, Config, RoutedPlan, SecretError, Secrets};
+use crate::control::saved::SavedRouted;
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::postgres_cdc::setup::fixture::{self, Fake, rows};
 use crate::ingest::postgres_cdc::setup::{QueryRequest, Session, watch_sql};
@@ -26,11 +27,14 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::startup::ServerInfo;
 use crate::shard::admin_command::{Abandon, Answer};
-use crate::shard::event::{CaptureSpec, Command, Event, FromControl, ToControl};
+use crate::shard::event::{Input, Output};
+use crate::shard::mailbox::ShardMessage;
+use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::CaptureSnapshot;
-use crate::statefile::{SourceState, format};
+use crate::shard::snapshot::RoutedReport;
+use crate::statefile::{StateFile, format};
+use crate::status::slot::SlotStatus;
 use crate::time::{Now, UnixMicros};
 
 const VERSION: u32 = 150_018;
@@ -49,16 +53,20 @@ impl Secrets for NoSecrets {
     }
 }
 
-/// A capture of table orders from slot `slot`, with these lines in its table.
-fn plan(key: &str, lines: &str) -> Arc<CapturePlan> {
+/// A capture of table orders from slot `slot` to `s/t`, with these lines in its table.
+fn plan(key: &str, lines: &str) -> RoutedPlan {
+    plan_without_destination(key, &format!("stream = \"s\"\ntopic = \"t\"\n{lines}"))
+}
+
+fn plan_without_destination(key: &str, lines: &str) -> RoutedPlan {
     let text = format!(
         "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
          [sources.{key}]\nkind = \"postgres_cdc\"\nto = \"west\"\n\
          connection = \"postgresql://tidegate@db/shop\"\ntables = [\"public.orders\"]\n\
-         slot = \"slot\"\nstream = \"s\"\ntopic = \"t\"\n{lines}\n"
+         slot = \"slot\"\n{lines}\n"
     );
-    let plan = config::parse(&text, "t.toml", &NoSecrets);
-    plan.unwrap_or_else(|errors| panic!("{errors}")).captures.remove(0)
+    let plan = Config::parse(&text, "t.toml", &NoSecrets);
+    plan.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
 }
 
 /// A shard with its captures.
@@ -66,7 +74,7 @@ struct World {
     pipeline: Pipeline,
     db: Fake,
     now: Millis,
-    events: Vec<Event>,
+    events: Vec<Input>,
     /// What the stream of each capture brings, one chunk for each read.
     chunks: Vec<VecDeque<Bytes>>,
     /// The granted reads that have no data yet.
@@ -83,7 +91,7 @@ struct World {
     answers: Vec<Answer>,
     /// Large slots that were asked for and given back.
     slots: Vec<(FeedId, bool)>,
-    saved: Option<SourceState>,
+    saved: Option<StateFile>,
     /// The spill file of the only transaction that has one.
     file: Vec<u8>,
     /// Where the first position stands once the history of timelines was asked for.
@@ -92,13 +100,18 @@ struct World {
 
 impl World {
     /// With these captures, which stream unless the database refuses.
-    fn new(db: Fake, plans: &[Arc<CapturePlan>]) -> World {
+    fn new(db: Fake, plans: &[RoutedPlan]) -> World {
         World::accepting(db, plans, false)
     }
 
-    fn accepting(mut db: Fake, plans: &[Arc<CapturePlan>], accept_gap: bool) -> World {
+    fn accepting(mut db: Fake, plans: &[RoutedPlan], accept_gap: bool) -> World {
         db.publications.iter_mut().for_each(|record| record[0].1 = "slot".into());
-        let config = PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 };
+        let config = PipelineConfig {
+            shard: 0,
+            buffer_limit: 64 << 20,
+            seed: 7,
+            pacing: Pacing::SharedBy(1),
+        };
         let mut world = World {
             pipeline: Pipeline::new(config),
             db,
@@ -118,16 +131,14 @@ impl World {
             acked: None,
         };
         for (id, plan) in (0..).map(FeedId).zip(plans) {
-            let plan = plan.clone();
-            let saved = None;
-            let carried = Vec::new();
-            let spec = CaptureSpec { id, plan, saved, carried, generation: 0, accept_gap };
-            world.tell(FromControl::AddCapture(Box::new(spec)));
+            let (spec, _) =
+                SavedRouted::default().open(id, plan, accept_gap).expect("a new source");
+            world.tell(Input::AddRouted(Box::new(spec)));
         }
         world
     }
 
-    fn streaming(plan: &Arc<CapturePlan>) -> World {
+    fn streaming(plan: &RoutedPlan) -> World {
         let world = World::new(Fake::set_up(), std::slice::from_ref(plan));
         assert!(world.cdc(0).is_streaming());
         world
@@ -149,29 +160,33 @@ impl World {
         self.capture_mut().source_mut()
     }
 
-    fn snapshot(&self, id: u32, now: Now) -> CaptureSnapshot {
-        self.capture(id).status_report(now).into_capture().expect("a slot")
+    fn report(&self, id: u32, now: Now) -> RoutedReport {
+        self.capture(id).status_report(now)
+    }
+
+    fn slot(&self, id: u32, now: Now) -> SlotStatus {
+        self.report(id, now).status.slot.expect("a slot")
     }
 
     fn reason(&self, id: u32) -> &'static str {
         self.capture(id).reported().reason
     }
 
-    fn tell(&mut self, order: FromControl) {
-        self.events.push(Event::Control(order));
+    fn tell(&mut self, order: Input) {
+        self.events.push(order);
         self.run();
     }
 
     fn restart(&mut self, id: u32) {
         let source = self.cdc(id).plan.key.clone();
-        self.tell(FromControl::Restart { source });
+        self.tell(Input::Restart { source });
     }
 
     fn abandon(&mut self, id: u32, through: Option<u64>) -> Option<Answer> {
         let oldest =
             self.cdc(id).capture_stream.wal_progress.oldest_unacked_lsn().map_or(0, |lsn| lsn.0);
         let range = Abandon { oldest, through };
-        self.tell(FromControl::Abandon { feed: FeedId(id), order: 1, range });
+        self.tell(Input::Abandon { feed: FeedId(id), order: 1, range });
         self.answers.pop()
     }
 
@@ -180,8 +195,7 @@ impl World {
         for _ in 0..10_000 {
             let now = Now { mono: self.now, wall: UnixMicros(self.now.0 * 1_000) };
             let mut out = Vec::new();
-            let mut events = std::mem::take(&mut self.events);
-            self.pipeline.step(now, &mut events, &mut out);
+            self.pipeline.advance(now, self.events.drain(..), &mut out);
             out.into_iter().for_each(|command| self.obey(command));
             self.feed();
             if self.events.is_empty() {
@@ -200,7 +214,7 @@ impl World {
     fn feed(&mut self) {
         for conn in std::mem::take(&mut self.granted) {
             match self.chunks[conn.0 as usize / 2].pop_front() {
-                Some(chunk) => self.events.push(Event::Pg { conn, event: PgEvent::Chunk(chunk) }),
+                Some(chunk) => self.events.push(Input::Pg { conn, event: PgEvent::Chunk(chunk) }),
                 None => self.granted.push(conn),
             }
         }
@@ -224,18 +238,18 @@ impl World {
         let conn = PgConnId(id * 2 + 1);
         self.granted.retain(|granted| *granted != conn);
         let event = PgEvent::Down(PgConnError::Lost("reset".into()));
-        self.events.push(Event::Pg { conn, event });
+        self.events.push(Input::Pg { conn, event });
         self.run();
     }
 
-    fn obey(&mut self, command: Command) {
+    fn obey(&mut self, command: Output) {
         match command {
-            Command::Pg { conn, command } => self.postgres(conn, command),
-            Command::Persist { source, generation, image } => {
+            Output::Pg { conn, command } => self.postgres(conn, command),
+            Output::Persist { source, generation, image } => {
                 self.saved = Some(format::decode(&image, "t").expect("a state file"));
-                self.events.push(Event::Persisted { source, generation, result: Ok(()) });
+                self.events.push(Input::Persisted { source, generation, result: Ok(()) });
             }
-            Command::Spill { feed, op } => {
+            Output::Spill { feed, op } => {
                 let mut read = Vec::new();
                 match op {
                     Spill::Append { bytes, .. } => self.file.extend(bytes),
@@ -244,15 +258,19 @@ impl World {
                     }
                     Spill::Drop { .. } => self.file.clear(),
                 }
-                self.events.push(Event::Spilled { feed, result: Ok(read) });
+                self.events.push(Input::Spilled { feed, result: Ok(read) });
             }
-            Command::Control(ToControl::Note { text, unusual, .. }) => {
+            Output::ToControl(ShardMessage::Note { text, unusual, .. }) => {
                 self.plain_notes.extend((!unusual).then(|| text.clone()));
                 self.notes.push(text);
             }
-            Command::Control(ToControl::Abandoned { answer, .. }) => self.answers.push(answer),
-            Command::Control(ToControl::LargeSlotWanted { feed }) => self.slots.push((feed, true)),
-            Command::Control(ToControl::LargeSlotReleased { feed }) => {
+            Output::ToControl(ShardMessage::CommandAnswered { answer, .. }) => {
+                self.answers.push(answer)
+            }
+            Output::ToControl(ShardMessage::OversizePermitWanted { feed }) => {
+                self.slots.push((feed, true))
+            }
+            Output::ToControl(ShardMessage::OversizePermitReleased { feed }) => {
                 self.slots.push((feed, false));
             }
             // The destination is unreachable.
@@ -303,7 +321,7 @@ impl World {
             }
             PgCommand::Write(_) | PgCommand::Watch(_) => return,
         };
-        self.events.push(Event::Pg { conn, event });
+        self.events.push(Input::Pg { conn, event });
     }
 }
 
@@ -359,7 +377,7 @@ fn what_comes_back_from_a_file_is_in_batches_of_the_usual_size() {
 #[test]
 fn what_the_server_was_told_is_shown_when_the_session_is_gone() {
     let mut world = World::streaming(&plan("shop", ""));
-    let shown = |world: &World| world.snapshot(0, Now::default()).confirmed;
+    let shown = |world: &World| world.slot(0, Now::default()).confirmed;
     let told = shown(&world);
     assert_eq!(told, 0x3000);
     world.lose(0);
@@ -435,20 +453,20 @@ fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
         world.bring(0, &transactions(&[0x3800]));
         // More than the shard's buffers have.
         let size = 60 << 20;
-        let too_large = Event::Pg { conn: PgConnId(1), event: PgEvent::TooLarge { size } };
+        let too_large = Input::Pg { conn: PgConnId(1), event: PgEvent::TooLarge { size } };
         world.granted.retain(|conn| *conn != PgConnId(1));
         world.events.push(too_large);
         world.run();
         assert_eq!(world.slots, [(FeedId(0), true)]);
-        world.tell(FromControl::LargeSlotGranted { feed: FeedId(0) });
+        world.tell(Input::OversizePermitGranted { feed: FeedId(0) });
         assert!(world.capture(0).holds_permit());
         let note = vec![b'x'; 8 << 20];
         world.bring(0, &[begin(0x3900), row(&note)]);
         assert!(world.capture(0).holds_permit(), "it waits for the destination");
         let held = world.pipeline.budget().held();
         if pause {
-            let source = plans[0].key.clone();
-            world.tell(FromControl::Pause { source, paused: true });
+            let source = plans[0].delivery.key.clone();
+            world.tell(Input::Pause { source, paused: true });
             assert!(world.capture(0).is_paused());
         } else {
             world.db.slot = None;
@@ -537,7 +555,7 @@ fn a_table_that_leaves_the_publication_stops_the_capture_with_the_statement_that
     let published = std::mem::take(&mut world.db.published);
     world.pass(10_000);
     assert_eq!(world.reason(0), "table_not_published");
-    let detail = world.snapshot(0, Now::default()).condition.detail;
+    let detail = world.report(0, Now::default()).condition.detail;
     assert!(detail.contains("ALTER PUBLICATION \"slot\" ADD TABLE"), "{detail}");
     assert!(detail.contains("by hand"), "{detail}");
     world.db.published = published;
@@ -551,7 +569,7 @@ fn tables_are_looked_at_although_no_session_may_stay_idle() {
     let mut world = World::streaming(&plan("shop", ""));
     world.db.published.clear();
     let event = PgEvent::Down(PgConnError::Lost("idle".into()));
-    world.events.push(Event::Pg { conn: PgConnId(0), event });
+    world.events.push(Input::Pg { conn: PgConnId(0), event });
     world.run();
     world.pass(3_000);
     assert_eq!(world.reason(0), "table_not_published");
@@ -585,7 +603,7 @@ fn rows_under_another_name_are_held_and_the_position_stays() {
 fn the_lag_is_measured_against_the_end_that_the_server_names() {
     let mut world = World::streaming(&plan("shop", ""));
     let shown = |world: &World| {
-        let shown = world.snapshot(0, Now::default());
+        let shown = world.slot(0, Now::default());
         (shown.upstream_end, shown.lag_bytes)
     };
     assert_eq!(shown(&world), (0x5000, 0x2000), "before the first row");
@@ -601,6 +619,6 @@ fn the_lag_is_measured_against_the_end_that_the_server_names() {
 fn what_a_destination_keeps_is_told_in_parts_that_are_told_apart() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[table(), begin(0x3a00), row(&vec![1; 12 << 20]), commit(0x3a00, 0x3a20)]);
-    let detail = world.snapshot(0, Now::default()).condition.detail;
+    let detail = world.report(0, Now::default()).condition.detail;
     assert!(detail.starts_with("s/t: waiting_destination: a message of "), "{detail}");
 }

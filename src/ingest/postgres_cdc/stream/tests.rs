@@ -7,7 +7,7 @@ mod pieces;
 use std::collections::HashMap;
 
 use super::*;
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::position::Unfinished;
 use crate::ingest::postgres_cdc::wire;
@@ -16,10 +16,10 @@ use crate::pg_wire::pgoutput::Column;
 const HASH: u64 = 77;
 const NOON: i64 = 1_709_251_200_000_000;
 
-fn options() -> StreamOptions {
-    StreamOptions {
+fn options() -> StreamSettings {
+    StreamSettings {
         decoder: Decoder::PgOutput,
-        tables: Tables::All,
+        tables: TableSelection::all(),
         operations: Operations { insert: true, update: true, delete: true, truncate: true },
         snake_case_columns: false,
         binary: false,
@@ -222,7 +222,7 @@ fn columns_are_those_of_the_new_row_and_of_the_old_one_where_it_is_known() {
 #[test]
 fn truncate_gives_one_event_per_captured_table_and_counts_all() {
     let wanted = ["a", "c"].map(|name| TableName { schema: "public".into(), name: name.into() });
-    let options = StreamOptions { tables: Tables::List(wanted.to_vec()), ..options() };
+    let options = StreamSettings { tables: TableSelection::of(wanted.to_vec()), ..options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let describe = |oid, name| wire::relation(None, oid, "public", name, b'd', &[]);
     let items = consumer.all(&bodies(vec![
@@ -256,7 +256,7 @@ fn truncate_gives_one_event_per_captured_table_and_counts_all() {
 #[test]
 fn operations_that_are_not_asked_for_are_counted_and_left_out() {
     let operations = Operations { insert: true, update: false, delete: false, truncate: false };
-    let options = StreamOptions { operations, ..options() };
+    let options = StreamSettings { operations, ..options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let one: &[Column<'_>] = &[text("1"), Column::Null];
     let items = consumer.all(&bodies(vec![
@@ -393,7 +393,6 @@ fn another_connection_forgets_all_but_the_versions() {
     ]));
     assert!(consumer.stream.restart(Position::default(), HASH, false, Vec::new()).is_empty());
     assert!(consumer.stream.is_between());
-    assert_eq!((consumer.stream.mode(), consumer.stream.position()), (Mode::Cdc, 0));
     let again = bodies(vec![
         wire::begin(Lsn(100), NOON, 7),
         wire::insert(None, 5, &[text("1"), Column::Null]),
@@ -408,7 +407,7 @@ fn another_connection_forgets_all_but_the_versions() {
 fn a_type_without_a_binary_form_ends_a_binary_connection() {
     let describe =
         |type_oid| wire::relation(None, 5, "public", "t", b'd', &[("ip", type_oid, true)]);
-    let binary = StreamOptions { binary: true, ..options() };
+    let binary = StreamSettings { binary: true, ..options() };
     let mut stream = Stream::new(binary, Position::default());
     assert!(stream.message(&wire::data(Lsn(9), &describe(23))).is_ok());
     let error = stream.message(&wire::data(Lsn(9), &describe(869))).unwrap_err();
@@ -496,10 +495,10 @@ fn rows_of_a_captured_table_under_a_name_that_nobody_asks_for_end_the_stream() {
         columns: Vec::new(),
     };
     let read = |facts: Vec<TableFact>, names: &[&str], at: u64| {
-        let tables = Tables::List(vec![name("t")]);
+        let tables = TableSelection::of(vec![name("t")]);
         let mut known = Vec::new();
-        super::super::lineage::review(&mut known, &tables, &facts, Lsn(0));
-        let options = StreamOptions { tables, facts, ..options() };
+        super::super::lineage::reconcile(&mut known, &tables, &facts, Lsn(0));
+        let options = StreamSettings { tables, facts, ..options() };
         let mut stream = Stream::new(options, Position::default());
         stream.remember(&known);
         let mut all = vec![wire::begin(Lsn(at), NOON, 7)];

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use crate::config::postgres::TargetSession;
 use crate::config::{
-    CaptureSettings, Decoder, Dialect, PollPlan, PostgresLogin, PostgresPlan, RoutedPlan,
-    TableSelection,
+    CaptureSettings, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, TableSelection,
 };
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
 use crate::ingest::postgres_cdc::setup::{
-    Ask, RowMoves, Saved, Session, Setup, SetupSettings, Step,
+    QueryRequest, RowMoves, Saved, Session, Setup, SetupSettings, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::settings::{SessionSettings, results};
@@ -69,7 +68,7 @@ pub(super) async fn ask(
         }
     };
     let options = SetupSettings { failover, ..options(&plan, saved) };
-    let setup = Setup::of(options).with_moves(moves).with_columns(columns, guarded);
+    let setup = Setup::new(options).with_moves(moves).with_columns(columns, guarded);
     let setup = setup.with_snapshot_exclude(snapshot_exclude);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
@@ -243,9 +242,8 @@ impl DatabaseSessions {
         loop {
             let question = match step {
                 Step::Ask(question) => question,
-                Step::Checked(_) | Step::Refused(_) => {
-                    return Database::Judged(setup.take_findings());
-                }
+                Step::Checked(findings) => return Database::Judged(findings),
+                Step::Refused(finding) => return Database::Judged(vec![*finding]),
                 Step::Wait { why, .. } | Step::Pending { why } => return Database::BrokenOff(why),
                 Step::Ready(_) => return Database::Judged(Vec::new()),
             };
@@ -257,7 +255,7 @@ impl DatabaseSessions {
         }
     }
 
-    async fn ask(&mut self, ask: Ask) -> Result<Result<Vec<Rows>, ServerError>, String> {
+    async fn ask(&mut self, ask: QueryRequest) -> Result<Result<Vec<Rows>, ServerError>, String> {
         let link = match (ask.on, &mut self.replication) {
             (Session::Query, _) => &mut self.query,
             (Session::Replication, Ok(link)) => link,
@@ -284,15 +282,14 @@ async fn ask_standbys(plan: &CaptureSettings, resolver: &Rc<Resolver>) -> Vec<Fi
             target: TargetSession::Any,
             ..PostgresPlan::clone(&plan.postgres)
         };
-        let login = PostgresLogin { plan: only, ..PostgresLogin::clone(&plan.postgres) };
-        let node = ask_host(login, &plan.slot, resolver.clone()).await;
+        let node = ask_host(only, &plan.slot, resolver.clone()).await;
         hosts.push(Host { address: host.to_string(), node });
     }
     failover::review(&plan.slot, &hosts)
 }
 
 async fn ask_host(
-    login: PostgresLogin,
+    login: PostgresPlan,
     slot: &str,
     resolver: Rc<Resolver>,
 ) -> Result<SlotSyncServer, String> {

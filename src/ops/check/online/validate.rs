@@ -345,11 +345,12 @@ impl<'a> TopicValidator<'a> {
     }
 
     fn upstream_identity(&mut self, info: &TopicInfo) {
-        let policy = match self.source.on_history_changed {
-            OnHistoryChanged::Fail => reason::HISTORY_CHANGED.advice,
+        let policy: AdviceTemplate = match self.source.on_history_changed {
+            OnHistoryChanged::Fail => reason::HISTORY_CHANGED.advice.into(),
             OnHistoryChanged::Restart => {
                 "nothing if that is intended: the new history is copied from its first message, \
                  after the old one (on_history_changed = \"restart\")"
+                    .into()
             }
         };
         let mut saved = self.saved();
@@ -426,14 +427,15 @@ impl<'a> TopicValidator<'a> {
         self.findings.push(Finding::new(Class::Warning, subject, seen, expected, advice));
     }
 
-    fn lost_history(&self) -> &'static str {
+    fn lost_history(&self) -> AdviceTemplate {
         match self.source.on_history_changed {
-            OnHistoryChanged::Fail => reason::HISTORY_LOST.advice,
+            OnHistoryChanged::Fail => reason::HISTORY_LOST.advice.into(),
             OnHistoryChanged::Restart => {
                 "a start copies all that is there now, behind the old copy (on_history_changed = \
                  \"restart\"), and some of it again; after a crash, first continue where both \
                  sides agree with `tidegate state rebuild --config <config> --source <source> \
                  --topic <topic> --partition <partition> --accept-tail auto`"
+                    .into()
             }
         }
     }
@@ -459,12 +461,13 @@ impl<'a> TopicValidator<'a> {
         self.wrong(&self.topic.downstream, seen, "the topic that holds the copy", advice);
     }
 
-    fn lost_destination(&self) -> &'static str {
+    fn lost_destination(&self) -> AdviceTemplate {
         match self.source.on_destination_lost {
-            OnDestinationLost::Fail => destination_lost_reason(self.source).advice,
+            OnDestinationLost::Fail => destination_lost_reason(self.source).advice.into(),
             OnDestinationLost::Refill => {
                 "nothing if that is intended: everything that upstream still has is copied again \
                  (on_destination_lost = \"refill\")"
+                    .into()
             }
         }
     }

@@ -26,9 +26,6 @@ use self::matching::{Matcher, Place};
 pub use self::refusal::Refusal;
 use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_rebuild::*;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
 use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;

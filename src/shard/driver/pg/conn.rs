@@ -14,10 +14,7 @@ use bytes::Bytes;
 
 use super::intake::{Front, Intake};
 use super::{login, traffic};
-#[doc(hidden, no_inline)]
-#[deprecated]
-pub use crate::compat::paths::shard_driver_pg_conn::*;
-use crate::config::PostgresLogin;
+use crate::config::PostgresPlan;
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, MOST_NOTICES, QueryEnd, encode_query};
@@ -35,11 +32,11 @@ const MAX_UNSENT_BYTES: usize = 4 << 20;
 const IDLE_WATCHDOG_SLEEP: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
-pub(crate) struct PgConnSpec {
+pub struct PgConnSpec {
     /// The id under which the connection's events are reported.
     pub conn: PgConnId,
     /// The server's address and login.
-    pub login: Arc<PostgresLogin>,
+    pub login: Arc<PostgresPlan>,
     /// Whether to open a replication connection instead of an ordinary one.
     pub replication: bool,
     /// The queue that receives the connection's events.
@@ -121,7 +118,7 @@ pub(super) enum ReaderNeeds {
 
 impl PgConn {
     /// Starts to connect and to log in. The result arrives as an event.
-    pub(crate) fn dial(dial: PgConnSpec) -> PgConn {
+    pub fn dial(dial: PgConnSpec) -> PgConn {
         let (tls, linger, state) = Default::default();
         let shared = Rc::new(PgConnState { dial, tls, linger, task: ConnTask::new(), state });
         monoio::spawn(run(shared.clone()));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::conn::{PgConn, PgConnSpec};
-use crate::config::PostgresLogin;
+use crate::config::PostgresPlan;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
 use crate::pg_wire::{Notice, ServerError};
@@ -44,8 +44,8 @@ pub enum PgLinkError {
 
 impl PgLink {
     /// Dials and logs in.
-    pub(crate) async fn open(
-        login: Arc<PostgresLogin>,
+    pub async fn open(
+        login: Arc<PostgresPlan>,
         replication: bool,
         resolver: Rc<Resolver>,
     ) -> Result<PgLink, PgConnError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use socket2::TcpKeepalive;
 
 use crate::config::postgres::{self, TargetSession};
-use crate::config::{PostgresHost, PostgresLogin, PostgresPlan, RootCert, SslMode};
+use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupConfig, StartupSslMode};
 use crate::shard::driver::socket::SocketOptions;
@@ -21,8 +21,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The login at one of the plan's hosts, with the present content of its files. A unix socket has
 /// no TLS and needs none.
-pub fn startup(login: &PostgresLogin, replication: bool, host: usize) -> Startup {
-    let plan = &login.plan;
+pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
         _ if is_local => StartupSslMode::Disable,
@@ -47,7 +46,7 @@ pub fn startup(login: &PostgresLogin, replication: bool, host: usize) -> Startup
         },
         cleartext_allowed_without_tls: is_local || plan.cleartext_allowed_without_tls,
     };
-    Startup::new(config).with_options(&login.options, login.may_be_pooled)
+    Startup::new(config).with_options(&plan.options, plan.may_be_pooled)
 }
 
 /// TLS settings. A root certificate makes every mode check the chain.

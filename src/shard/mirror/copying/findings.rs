@@ -18,6 +18,7 @@ use crate::shard::mirror::resuming::compare::{MAX_COMPARED_BYTES, last_message_l
 use crate::shard::mirror::stop::UnresolvedStop;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::template::ConditionAdvice;
 use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
@@ -91,7 +92,7 @@ impl TopicLookupFindings {
         match &self.other_mirror_detail {
             Some(mark) if own.reason == reason::OTHER_MIRROR.code => Condition {
                 detail: format!("{}; {mark}", own.detail),
-                advice: reason::OTHER_MIRROR.advice,
+                advice: ConditionAdvice::OfReason(reason::OTHER_MIRROR.advice),
                 ..own
             },
             _ => own,

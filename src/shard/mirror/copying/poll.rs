@@ -799,7 +799,6 @@ fn plan_poll(
     let distance = rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
     let reader = upstream.reader_mut();
     reader.server_caps_reply_bytes = limits_bytes;
-    reader.can_poll_by_time = ctx.conns.can_send_calls;
     reader.set_long_round_trip(distance);
     if distance.is_some() {
         let count = DISTANT_POLL_START_BYTES / reader.likely_message_size();

@@ -4,6 +4,7 @@ use super::*;
 use crate::config::{Config, SystemSecrets};
 use crate::control::saved::routed_start;
 use crate::shard::event::{ConnFailure, Input, Output, SaveError};
+use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::StateFiles;
 use crate::time::Now;
@@ -30,7 +31,12 @@ impl Shard {
         let text = "[daemon]\nstate_dir = \"s\"\n[clusters.a]\naddress = \"a:1\"\ntoken = \"t\"\n\
                     [sources.r]\nkind = \"random\"\nto = \"a\"\nstream = \"s\"\ntopic = \"t\"\n";
         let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
-        let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
+        let pipeline = Pipeline::new(PipelineConfig {
+            shard: 0,
+            buffer_limit: 64 << 20,
+            seed: 7,
+            pacing: Pacing::SharedBy(1),
+        });
         let (files, now, inputs, saving, slots, wake) = Default::default();
         Shard { pipeline, config, files, now, inputs, saving, slots, wake }
     }
@@ -92,7 +98,7 @@ impl Shard {
 
     fn is_empty(&self) -> bool {
         let pipeline = &self.pipeline;
-        pipeline.routed_status_reports(self.now).is_empty()
+        pipeline.routed_reports(self.now).is_empty()
             && pipeline.buffered().0 == 0
             && self.saving.is_none()
     }

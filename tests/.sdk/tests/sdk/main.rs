@@ -14,7 +14,7 @@ use bytes::Bytes;
 use iggy::prelude::*;
 use tidegate::batch::TopicName;
 use tidegate::config::KeyEncoding;
-use tidegate::fanout::partition::{Wish, among, wish};
+use tidegate::internals::{PartitionRequest, among, wish};
 use tidegate::loopback::{Fault, Flavour, Restart, Scope, Server, ServerOptions};
 
 const STREAM: &str = "orders";
@@ -411,7 +411,9 @@ async fn a_key_falls_on_the_partition_that_the_server_chooses() {
                 (KeyEncoding::Bytes, &text, Partitioning::messages_key_str(&text).expect("a key")),
                 (KeyEncoding::KeyU32, &number.to_string(), Partitioning::messages_key_u32(number)),
             ] {
-                let Wish::Hash(hash) = wish(encoding, text.as_bytes()) else { panic!("{text}") };
+                let PartitionRequest::Hash(hash) = wish(encoding, text.as_bytes()) else {
+                    panic!("{text}")
+                };
                 let (stream, topic) = (id(&topic.stream), id(&topic.topic));
                 let sent = client.send_messages(&stream, &topic, &key, &mut messages(0, 1)).await;
                 let chosen = sent.expect("a confirmation").confirmations[0].partition_id;

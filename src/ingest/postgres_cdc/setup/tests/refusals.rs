@@ -28,9 +28,12 @@ fn refusals_name_what_was_found_and_change_nothing() {
     for (code, found, change) in cases {
         let mut fake = change(Fake::set_up());
         let refusal = refused(fake.run(saved("0/4000")));
-        assert_eq!(refusal.code(), code, "{refusal}");
-        assert!(refusal.0.found.contains(found), "{code}: {refusal}");
-        assert!(!refusal.0.fix.is_empty() && !refusal.is_transient(), "{code}: {refusal}");
+        assert_eq!(refusal.code, code, "{refusal}");
+        assert!(refusal.found.contains(found), "{code}: {refusal}");
+        assert!(
+            !refusal.fix.to_string().is_empty() && refusal.level != Level::Wait,
+            "{code}: {refusal}"
+        );
         assert_eq!(fake.changes(), [""; 0], "{code}");
     }
 }
@@ -70,8 +73,11 @@ fn nothing_that_a_standby_says_is_final() {
         let fake = change(Fake::set_up().with_server("version", version));
         let mut standby = fake.clone().with_server("standby", "t");
         let refusal = refused(standby.run(saved("0/4000")));
-        assert_eq!(refusal.code(), code, "{refusal}");
-        assert!(refusal.is_transient() && refusal.to_string().contains("standby"), "{refusal}");
+        assert_eq!(refusal.code, code, "{refusal}");
+        assert!(
+            refusal.level == Level::Wait && refusal.to_string().contains("standby"),
+            "{refusal}"
+        );
         assert_eq!(standby.changes(), [""; 0], "{code}");
     }
 }
@@ -81,12 +87,12 @@ fn a_position_of_another_log_or_branch_is_refused_with_both_sides() {
     let mut other = saved("0/4000");
     other.saved.as_mut().unwrap().system_id = 1;
     let refusal = refused(Fake::set_up().run(other));
-    assert_eq!(refusal.code(), "other_system");
+    assert_eq!(refusal.code, "other_system");
     assert!(refusal.to_string().contains(&SYSTEM.to_string()), "{refusal}");
-    assert!(refusal.0.wanted.contains('1'), "{refusal}");
+    assert!(refusal.wanted.contains('1'), "{refusal}");
 
     let refusal = refused(Fake::set_up().run(saved("0/5001")));
-    assert_eq!(refusal.code(), "ahead_of_server");
+    assert_eq!(refusal.code, "ahead_of_server");
     assert!(refusal.to_string().contains("0/5000") && refusal.to_string().contains("0/5001"));
     ready(Fake::set_up().run(saved("0/5000")));
 }
@@ -96,10 +102,10 @@ fn a_slot_that_is_gone_is_never_made_again_in_silence() {
     let mut gone = Fake::set_up();
     gone.slot = None;
     let refusal = refused(gone.clone().run(saved("0/4000")));
-    assert_eq!(refusal.code(), "slot_missing");
-    assert!(refusal.0.fix.contains("--accept-gap"));
+    assert_eq!(refusal.code, "slot_missing");
+    assert!(refusal.fix.to_string().contains("--accept-gap"));
     assert_eq!(gone.changes(), [""; 0]);
-    let accepted = SetupOptions { accept_gap: true, ..saved("0/4000") };
+    let accepted = SetupSettings { accept_gap: true, ..saved("0/4000") };
     let done = ready(gone.run(accepted));
     let gap = done.gap.expect("a gap");
     assert_eq!((gap.first, gap.last, done.start_at), (lsn("0/4000"), lsn("0/6000"), lsn("0/6000")));
@@ -108,7 +114,7 @@ fn a_slot_that_is_gone_is_never_made_again_in_silence() {
 
 #[test]
 fn accepted_gaps_are_recorded_and_streaming_goes_on_where_the_slot_is() {
-    let accept = |end| SetupOptions { accept_gap: true, ..saved(end) };
+    let accept = |end| SetupSettings { accept_gap: true, ..saved(end) };
     let mut fake = Fake::set_up().with_slot("confirmed_flush_lsn", Some("0/4800"));
     let done = ready(fake.run(accept("0/4000")));
     let gap = done.gap.unwrap();
@@ -134,7 +140,7 @@ fn a_promotion_that_loses_both_the_position_and_the_slot_reports_both() {
     promoted.timeline = 2;
     promoted.history = Ok("1\t0/3800\treason".to_owned());
     promoted.slot = None;
-    let done = ready(promoted.run(SetupOptions { accept_gap: true, ..saved("0/4000") }));
+    let done = ready(promoted.run(SetupSettings { accept_gap: true, ..saved("0/4000") }));
     for code in ["timeline_forked", "slot_missing"] {
         assert!(
             done.notes.iter().any(|it| it.code == code && it.level == Level::Warning),
@@ -150,9 +156,9 @@ fn a_promotion_that_loses_both_the_position_and_the_slot_reports_both() {
 fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
     let mut keyless = Fake::healthy().with_table("has_key", "f");
     let refusal = refused(keyless.run(options()));
-    assert_eq!(refusal.code(), "replica_identity");
-    assert!(refusal.0.found.contains("public.orders"), "{refusal}");
-    assert!(refusal.0.fix.contains("REPLICA IDENTITY FULL"));
+    assert_eq!(refusal.code, "replica_identity");
+    assert!(refusal.found.contains("public.orders"), "{refusal}");
+    assert!(refusal.fix.to_string().contains("REPLICA IDENTITY FULL"));
     assert_eq!(keyless.changes(), [""; 0]);
     let mut inserts = options();
     inserts.operations.update = false;
@@ -180,10 +186,10 @@ fn what_a_publication_lacks_is_said() {
     let codes: Vec<_> = ready(fake.run(saved("0/4000"))).notes.iter().map(|n| n.code).collect();
     assert_eq!(codes, ["tables_left_out", "publication_operations", "publication_younger"]);
 
-    let by_hand = SetupOptions { tables: Tables::All, ..options() };
+    let by_hand = SetupSettings { tables: TableSelection::all(), ..options() };
     let refusal = refused(Fake::healthy().run(by_hand));
-    assert_eq!(refusal.code(), "publication_missing");
-    assert!(refusal.0.fix.contains("CREATE PUBLICATION \"pub\" FOR ALL TABLES"));
+    assert_eq!(refusal.code, "publication_missing");
+    assert!(refusal.fix.to_string().contains("CREATE PUBLICATION \"pub\" FOR ALL TABLES"));
 }
 
 #[test]
@@ -193,9 +199,9 @@ fn missing_privileges_come_with_the_statement_for_somebody_else() {
         (Fake::healthy().with_table("owned", "f"), "does not own public.orders"),
     ] {
         let refusal = refused(fake.run(options()));
-        assert_eq!(refusal.code(), "publication_privileges");
-        assert!(refusal.0.found.contains(word), "{refusal}");
-        assert!(refusal.0.fix.contains("CREATE PUBLICATION \"pub\""), "{refusal}");
+        assert_eq!(refusal.code, "publication_privileges");
+        assert!(refusal.found.contains(word), "{refusal}");
+        assert!(refusal.fix.to_string().contains("CREATE PUBLICATION \"pub\""), "{refusal}");
         assert_eq!(fake.changes(), [""; 0]);
     }
     ready(Fake::set_up().with_server("may_create", "f").run(saved("0/4000")));
@@ -204,8 +210,8 @@ fn missing_privileges_come_with_the_statement_for_somebody_else() {
 #[test]
 fn exhausted_slots_are_named_and_tried_again() {
     let refusal = refused(Fake::healthy().with_server("slots", "10").run(options()));
-    assert_eq!((refusal.code(), refusal.is_transient()), ("slots_exhausted", true));
-    assert!(refusal.0.found.contains("10 of 10"), "{refusal}");
+    assert_eq!((refusal.code, refusal.level == Level::Wait), ("slots_exhausted", true));
+    assert!(refusal.found.contains("10 of 10"), "{refusal}");
     ready(Fake::set_up().with_server("slots", "10").run(saved("0/4000")));
 }
 
@@ -225,7 +231,7 @@ fn errors_of_the_server_are_told_apart() {
         let mut setup = Setup::new(options());
         setup.begin();
         let refusal = refused(setup.answer(Session::Query, Err(error(code, "said so"))));
-        assert_eq!((refusal.code(), refusal.is_transient()), (expected, transient), "{code}");
+        assert_eq!((refusal.code, refusal.level == Level::Wait), (expected, transient), "{code}");
         let text = refusal.to_string();
         assert!(text.contains("querying the server") && text.contains("said so"), "{text}");
     }
@@ -277,11 +283,11 @@ fn the_documents_name_every_code() {
 
 #[test]
 fn columns_that_rows_are_routed_by_have_to_be_somewhere_and_in_deletes() {
-    let routed = |columns: &[&str], fixed: Vec<TableName>| SetupOptions {
+    let routed = |columns: &[&str], fixed: Vec<TableName>| SetupSettings {
         routed: RoutedBy { columns: columns.iter().map(|c| (*c).to_owned()).collect(), fixed },
         ..saved("0/4000")
     };
-    let notes = |options: SetupOptions, change: fn(&mut Fake)| {
+    let notes = |options: SetupSettings, change: fn(&mut Fake)| {
         let mut fake = Fake::set_up();
         change(&mut fake);
         let notes = ready(fake.run(options)).notes;

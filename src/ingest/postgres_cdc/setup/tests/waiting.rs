@@ -10,14 +10,14 @@ fn an_active_slot_is_waited_for_and_then_named_with_its_reader() {
     };
     let mut fake = active(Some("4711"));
     let refusal = refused(fake.run(saved("0/4000")));
-    assert!(refusal.is_transient());
-    assert_eq!(refusal.code(), "slot_active");
-    assert!(refusal.0.found.contains("4711 (10.0.0.9 cron)"), "{refusal}");
+    assert!(refusal.level == Level::Wait);
+    assert_eq!(refusal.code, "slot_active");
+    assert!(refusal.found.contains("4711 (10.0.0.9 cron)"), "{refusal}");
     let waited: Duration = fake.waits.iter().sum();
     assert!((70..90).contains(&waited.as_secs()), "wal_sender_timeout and slack: {waited:?}");
     assert!(fake.waits.windows(2).all(|pair| pair[0] <= pair[1]));
     assert_eq!(*fake.waits.last().unwrap(), Duration::from_secs(10));
-    let mut check = SetupOptions { check: true, ..saved("0/4000") };
+    let mut check = SetupSettings { check: true, ..saved("0/4000") };
     check.check = true;
     let Step::Checked(findings) = active(Some("4711")).run(check) else { panic!("a check") };
     let level = findings.iter().find(|f| f.code == "slot_active").unwrap().level;
@@ -26,7 +26,7 @@ fn an_active_slot_is_waited_for_and_then_named_with_its_reader() {
 
 /// A set-up that is waiting for its slot.
 fn creating(looks: u32) -> Setup {
-    let mut setup = Setup::new(SetupOptions { create_looks: looks, ..options() });
+    let mut setup = Setup::new(SetupSettings { create_looks: looks, ..options() });
     let mut fake = Fake::healthy();
     let mut step = setup.begin();
     while let Step::Ask(ask) = &step {
@@ -76,5 +76,5 @@ fn a_slot_that_is_never_ready_is_given_up_with_its_session() {
     let died = setup.answer(Session::Replication, Err(error("57P01", "terminated")));
     assert!(matches!(died, Step::Pending { .. }));
     let refusal = refused(setup.answer(Session::Query, Ok(Vec::new())));
-    assert_eq!((refusal.code(), refusal.is_transient()), ("slot_creation_blocked", true));
+    assert_eq!((refusal.code, refusal.level == Level::Wait), ("slot_creation_blocked", true));
 }

@@ -168,15 +168,15 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::super::fixture::{Fake, rows, set};
-    use super::super::super::{Finding, Session, Setup, SetupOptions, Step};
+    use super::super::super::{Finding, Session, Setup, SetupSettings, Step};
     use super::*;
-    use crate::config::Tables;
+    use crate::config::TableSelection;
 
     /// The refusal of a start with `sales.*` on Postgres 14.
     fn on_version_14(mut fake: Fake, is_unpublished: &str) -> Option<Finding> {
         set(&mut fake.server, "version", "140011");
-        let tables = Tables::List(vec![TableName::of_schema("sales")]);
-        let mut setup = Setup::new(SetupOptions { tables, ..SetupOptions::new("slot", "pub") });
+        let tables = TableSelection::of(vec![TableName::of_schema("sales")]);
+        let mut setup = Setup::new(SetupSettings { tables, ..SetupSettings::new("slot", "pub") });
         let columns = ["pattern", "oid", "is_unpublished", "is_superuser", "wal_end"];
         let schema = ["sales", "7", is_unpublished, "on", "0/5000"].map(|it| Some(it.to_owned()));
         let inventory =
@@ -189,7 +189,7 @@ mod tests {
             };
         }
         match step {
-            Step::Refused(refusal) => Some(*refusal.0),
+            Step::Refused(refusal) => Some(*refusal),
             Step::Ready(_) => None,
             _ => panic!("set-up has not ended"),
         }
@@ -203,7 +203,10 @@ mod tests {
         ] {
             let refusal = on_version_14(fake, flag).expect(code);
             assert_eq!(refusal.code, code);
-            assert!(refusal.fix.contains("FOR ALL TABLES") && !refusal.fix.contains("IN SCHEMA"));
+            assert!(
+                refusal.fix.to_string().contains("FOR ALL TABLES")
+                    && !refusal.fix.to_string().contains("IN SCHEMA")
+            );
         }
         assert_eq!(on_version_14(Fake::set_up(), "f"), None);
     }

@@ -61,7 +61,7 @@ impl RowBuilder {
         number: u32,
     ) -> Result<RowBuilder, StreamError> {
         let SnapshotLayout { table, oid, identity, columns, key, .. } = layout;
-        let mut relations = Relations::of(TableSelection::all(), snake_case);
+        let mut relations = Relations::new(TableSelection::all(), snake_case);
         for LayoutColumn { type_oid, type_name, .. } in columns {
             if let Some((schema, name)) = type_name {
                 relations.learn_type(*type_oid, schema, name)?;

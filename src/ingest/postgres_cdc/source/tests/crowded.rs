@@ -22,7 +22,7 @@ fn crowded() -> World {
 
 fn announce(world: &mut World, size: u32) {
     world.granted.retain(|granted| *granted != STREAM);
-    world.events.push(Event::Pg { conn: STREAM, event: PgEvent::TooLarge { size } });
+    world.events.push(Input::Pg { conn: STREAM, event: PgEvent::TooLarge { size } });
     world.run();
 }
 
@@ -30,18 +30,18 @@ fn announce(world: &mut World, size: u32) {
 fn a_large_row_passes_a_stuck_neighbour_by_the_slot_and_is_a_stall_without_it() {
     let mut world = crowded();
     let shown =
-        |world: &World| world.snapshot(1, Now { mono: world.now, ..Now::default() }).condition;
+        |world: &World| world.report(1, Now { mono: world.now, ..Now::default() }).condition;
     world.pass(61_000);
     assert!(shown(&world).reason == "stalled" && shown(&world).detail.contains("4194304 bytes"));
-    world.tell(FromControl::LargeSlotGranted { feed: OTHER });
+    world.tell(Input::OversizePermitGranted { feed: OTHER });
     assert!(world.granted.contains(&STREAM) && shown(&world).reason != "stalled");
 }
 
 #[test]
 fn a_row_in_the_slot_is_let_go_while_the_pool_is_full() {
     let ends: [fn(&mut World); 3] = [
-        |world| world.tell(FromControl::Pause { source: "other".into(), paused: true }),
-        |world| world.tell(FromControl::Drain),
+        |world| world.tell(Input::Pause { source: "other".into(), paused: true }),
+        |world| world.tell(Input::Drain),
         |world| {
             world.db.slot = None;
             world.lose(1);
@@ -50,7 +50,7 @@ fn a_row_in_the_slot_is_let_go_while_the_pool_is_full() {
     ];
     for end in ends {
         let mut world = crowded();
-        world.tell(FromControl::LargeSlotGranted { feed: OTHER });
+        world.tell(Input::OversizePermitGranted { feed: OTHER });
         world.bring(1, &[row(&vec![b'x'; 4_000_000])]);
         end(&mut world);
         world.pass(100);
@@ -65,14 +65,14 @@ fn a_slot_that_comes_after_the_pool_had_room_is_given_back() {
     world.restart(0);
     world.pass(100);
     assert!(world.granted.contains(&STREAM), "it is read out of the pool");
-    world.tell(FromControl::LargeSlotGranted { feed: OTHER });
+    world.tell(Input::OversizePermitGranted { feed: OTHER });
     assert_eq!(world.slots.last(), Some(&(OTHER, false)));
 }
 
 #[test]
 fn a_large_row_out_of_the_pool_leaves_the_one_in_the_slot_where_it_is() {
     let mut world = crowded();
-    world.tell(FromControl::LargeSlotGranted { feed: OTHER });
+    world.tell(Input::OversizePermitGranted { feed: OTHER });
     world.bring(1, &[row(&vec![b'x'; 4_000_000])]);
     world.chunks[0].clear();
     world.restart(0);

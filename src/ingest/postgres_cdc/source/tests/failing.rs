@@ -19,10 +19,10 @@ fn failing() -> World {
 fn what_was_read_before_is_kept_until_the_grace_is_over_or_somebody_says_stop() {
     let ends: [fn(&mut World); 3] = [
         |world| world.pass(30_000),
-        |world| world.tell(FromControl::Drain),
+        |world| world.tell(Input::Drain),
         |world| {
             let source = world.cdc(0).plan.key.clone();
-            world.tell(FromControl::Pause { source, paused: true });
+            world.tell(Input::Pause { source, paused: true });
         },
     ];
     for end in ends {

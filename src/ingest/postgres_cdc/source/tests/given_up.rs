@@ -117,7 +117,7 @@ fn behind_a_change_too_large() -> World {
     world.bring(0, &[table(), begin(0x4000)]);
     world.granted.clear();
     let event = PgEvent::TooLarge { size: OVERSIZED };
-    world.events.push(Event::Pg { conn: PgConnId(1), event });
+    world.events.push(Input::Pg { conn: PgConnId(1), event });
     world.run();
     world.bring(0, &[vec![commit(0x4000, 0x4020)], transaction(0x4100)].concat());
     world.pass(1_000);
@@ -183,7 +183,7 @@ fn what_follows_the_end_of_a_session_in_its_last_read_moves_nothing() {
 fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
     let mut world = World::streaming(&plan("shop", ""));
     for reason in ["", "table_not_published"] {
-        world.events.push(Event::Spilled { feed: FeedId(0), result: Ok(vec![7; 64]) });
+        world.events.push(Input::Spilled { feed: FeedId(0), result: Ok(vec![7; 64]) });
         world.run();
         assert_eq!(world.reason(0), reason);
         world.db.published.clear();
@@ -193,10 +193,8 @@ fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
 
 #[test]
 fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
-    let mut plan = CapturePlan::clone(&plan("shop", ""));
-    plan.routing.default = plan.routing.bound.take();
-    plan.routing.topic_column = Some("note".into());
-    let mut world = World::streaming(&Arc::new(plan));
+    let routing = "routing = { topic_column = 'note', default_stream = 's', default_topic = 't' }";
+    let mut world = World::streaming(&plan_without_destination("shop", routing));
     let kept = vec![table(), begin(0x3800), row(b"\x07"), commit(0x3800, 0x3820)];
     world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
     assert_eq!(world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(), Some(Lsn(0x3820)));
@@ -214,10 +212,10 @@ fn an_abandon_that_waits_for_its_transaction_is_refused_on_another_log() {
     for (change, is_refused) in changes.into_iter().zip([true, true, false]) {
         let mut world = World::streaming(&plan("shop", ""));
         world.bring(0, &[table(), begin(0x4000), row(b"a")]);
-        world.tell(FromControl::Pause { source: "shop".into(), paused: true });
+        world.tell(Input::Pause { source: "shop".into(), paused: true });
         assert_eq!(world.abandon(0, None), None, "its end is not read yet");
         change(&mut world.db);
-        world.tell(FromControl::Pause { source: "shop".into(), paused: false });
+        world.tell(Input::Pause { source: "shop".into(), paused: false });
         world.bring(0, &transactions(&[0x4000]));
         let answer = world.answers.pop().expect("an answer");
         let entry = &world.cdc(0).capture_stream.saved_slot_state.capture_state;
@@ -231,7 +229,7 @@ fn an_empty_transaction_just_before_a_stop_leaves_the_stop_clean() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[begin(0x3800), commit(0x3800, 0x3820)]);
     world.now = Millis(world.now.0 + 10);
-    world.tell(FromControl::Drain);
+    world.tell(Input::Drain);
     world.pass(1_000);
     let saved = &world.saved.as_ref().expect("a save").captures[0];
     assert_eq!((saved.clean_stop, saved.end_lsn), (true, 0x3820));

@@ -8,13 +8,13 @@ fn the_log_is_watched_while_a_capture_waits_for_an_operator() {
         let plan = plan("shop", "");
         let mut world = World::streaming(&plan);
         match pause {
-            true => world.tell(FromControl::Pause { source: plan.key.clone(), paused: true }),
+            true => world.tell(Input::Pause { source: plan.delivery.key.clone(), paused: true }),
             false => world.db.published.clear(),
         }
         world.pass(10_000);
         let shown = |world: &World, later: u64| {
             let now = Now { mono: Millis(world.now.0 + later), ..Now::default() };
-            world.snapshot(0, now).wal.map(|wal| wal.wal_end.0)
+            world.slot(0, now).wal.map(|wal| wal.wal_end.0)
         };
         for end in [0xa000, 0xb000] {
             let logins = world.logins;

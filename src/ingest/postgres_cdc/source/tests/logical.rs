@@ -64,7 +64,7 @@ fn a_restart_at_every_position_sends_exactly_the_rest() {
         let mut world = World::streaming(&plan);
         world.db.wal_end = Lsn(0x8000);
         let plain = world.cdc(0).last_setup_result.as_ref().unwrap().config_hash;
-        world.cdc_mut().use_envelope_and_prefixes(&DeliveryPlan::of(&plan), &["outbox".to_owned()]);
+        world.cdc_mut().use_envelope_and_prefixes(&plan.delivery, &["outbox".to_owned()]);
         reconnect(&mut world);
         assert_ne!(world.cdc(0).last_setup_result.as_ref().unwrap().config_hash, plain);
         let (sent, position) = read(&mut world, &script[..cut]);

@@ -16,7 +16,7 @@ fn committed() -> World {
 }
 
 fn tell(world: &mut World, event: PgEvent) {
-    world.events.push(Event::Pg { conn: QUERY, event });
+    world.events.push(Input::Pg { conn: QUERY, event });
     world.run();
     world.pass(200);
 }
@@ -34,7 +34,7 @@ fn no_row_goes_before_the_answer_and_the_question_outlives_its_session() {
     let mut world = committed();
     world.pass(61_000);
     assert_eq!((world.questions, taken(&world)), (1, 0));
-    let shown = world.snapshot(0, Now { mono: world.now, ..Now::default() }).condition;
+    let shown = world.report(0, Now { mono: world.now, ..Now::default() }).condition;
     assert!(shown.reason == "stalled" && shown.detail.contains("rolled-back"), "{shown:?}");
     tell(&mut world, PgEvent::Down(PgConnError::Lost("reset".into())));
     world.pass(3_000);

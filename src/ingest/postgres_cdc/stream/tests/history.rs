@@ -250,7 +250,7 @@ proptest! {
         memory in prop_oneof![Just(0), Just(100), Just(usize::MAX)],
     ) {
         let server = Server { history: &history, piece };
-        let options = StreamOptions { spool_memory: memory, ..options() };
+        let options = StreamSettings { spool_memory: memory, ..options() };
         let mut consumer = Consumer::new(Stream::new(options, Position::default()));
         let items = consumer.all(&server.bodies(Lsn(0)));
         prop_assert_eq!(items, server.expected());

@@ -3,8 +3,8 @@
 use super::*;
 use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 
-fn lines_options() -> StreamOptions {
-    StreamOptions { decoder: Decoder::TestDecoding, ..options() }
+fn lines_options() -> StreamSettings {
+    StreamSettings { decoder: Decoder::TestDecoding, ..options() }
 }
 
 fn fact(full: bool) -> TableFact {
@@ -23,7 +23,7 @@ fn fact(full: bool) -> TableFact {
     }
 }
 
-fn run(options: StreamOptions, position: Position, lines: &[(u64, &str)]) -> Vec<Seen> {
+fn run(options: StreamSettings, position: Position, lines: &[(u64, &str)]) -> Vec<Seen> {
     let mut consumer = Consumer::new(Stream::new(options, position));
     let bodies: Vec<Vec<u8>> =
         lines.iter().map(|(at, line)| wire::data(Lsn(*at), line.as_bytes())).collect();
@@ -34,7 +34,7 @@ const COMMIT: &str = "COMMIT 7 (at 2024-03-01 00:00:00+00)";
 
 #[test]
 fn lines_become_the_rows_pgoutput_would_send() {
-    let options = StreamOptions { facts: vec![fact(false)], ..lines_options() };
+    let options = StreamSettings { facts: vec![fact(false)], ..lines_options() };
     let items = run(
         options,
         Position::default(),
@@ -105,7 +105,7 @@ fn a_table_that_set_up_does_not_know_is_learned_from_its_lines() {
 
 #[test]
 fn a_full_old_row_has_null_where_the_line_is_silent() {
-    let options = StreamOptions { facts: vec![fact(true)], ..lines_options() };
+    let options = StreamSettings { facts: vec![fact(true)], ..lines_options() };
     let items = run(
         options,
         Position::default(),
@@ -136,7 +136,7 @@ fn a_repeat_and_rows_that_are_done_are_known_at_the_commit() {
 #[test]
 fn tables_that_are_not_asked_for_are_counted_and_left_out() {
     let wanted = TableName { schema: "public".into(), name: "t".into() };
-    let options = StreamOptions { tables: Tables::List(vec![wanted]), ..lines_options() };
+    let options = StreamSettings { tables: TableSelection::of(vec![wanted]), ..lines_options() };
     let items = run(
         options,
         Position::default(),
@@ -152,7 +152,7 @@ fn tables_that_are_not_asked_for_are_counted_and_left_out() {
 
 #[test]
 fn lines_of_a_transaction_wait_in_bounded_memory() {
-    let options = StreamOptions { spool_memory: 10_000, ..lines_options() };
+    let options = StreamSettings { spool_memory: 10_000, ..lines_options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let note = "n".repeat(500);
     let mut bodies = vec![wire::data(Lsn(90), b"BEGIN 7")];

@@ -123,7 +123,7 @@ fn descriptions_of_a_transaction_that_aborts_are_forgotten_with_it() {
 #[test]
 fn a_huge_transaction_passes_in_bounded_memory_and_leaves_no_file() {
     let limit = 128 * 1024;
-    let options = StreamOptions { spool_memory: limit, ..options() };
+    let options = StreamSettings { spool_memory: limit, ..options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let note = "n".repeat(1_000);
     let rows = 3_000;
@@ -149,7 +149,7 @@ fn a_huge_transaction_passes_in_bounded_memory_and_leaves_no_file() {
 
 #[test]
 fn an_aborted_huge_transaction_yields_nothing_and_leaves_no_file() {
-    let options = StreamOptions { spool_memory: 0, ..options() };
+    let options = StreamSettings { spool_memory: 0, ..options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let items = consumer.all(&bodies(
         [
@@ -163,7 +163,7 @@ fn an_aborted_huge_transaction_yields_nothing_and_leaves_no_file() {
 
 #[test]
 fn a_damaged_spill_file_is_noticed_and_the_transaction_read_again() {
-    let options = StreamOptions { spool_memory: 0, ..options() };
+    let options = StreamSettings { spool_memory: 0, ..options() };
     let mut consumer = Consumer::new(Stream::new(options, Position::default()));
     let pieces = bodies(piece(20, true, vec![describe_in(20), insert_in(20, "a")]));
     consumer.all(&pieces);
