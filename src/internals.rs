@@ -13,7 +13,6 @@ pub use crate::demo::compare::{Report, Seen, compare};
 pub use crate::demo::workload::Workload;
 pub use crate::fanout::dispatch::{SendLimits, Writer};
 pub use crate::fanout::partition::{PartitionRequest, among, wish};
-pub use crate::iggy_wire::management::Answer;
 pub use crate::ingest::iggy::{Outcome, Reader};
 pub use crate::ingest::postgres_cdc::ids::cdc_id;
 pub use crate::ingest::postgres_cdc::setup::{Level, Session, Setup, SetupSettings, Step};

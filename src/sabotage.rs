@@ -1,8 +1,8 @@
 //! Deliberate bugs that tests can switch on, to prove that the simulator would detect such a bug.
 //! For example, one makes a mirror resume one message too late.
 //!
-//! Only tests enable the feature `sabotage`. Without it, [`is`] always returns `false`, so the bugs
-//! are compiled out of the program.
+//! Outside the unit tests, [`Sabotage::is_on`] always returns `false`, so the bugs are compiled out
+//! of the program.
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,57 +37,6 @@ pub enum Sabotage {
     KeepaliveInTransaction,
     /// Groups that were acked are sent once more under new ids.
     AckedResentAnew,
-}
-
-impl Sabotage {
-    /// All planted bugs.
-    pub const ALL: [Sabotage; 15] = [
-        Sabotage::AckBeforeDurable,
-        Sabotage::WindowOfTwo,
-        Sabotage::HeadCutAsIs,
-        Sabotage::LsnPerRow,
-        Sabotage::OffByOneResume,
-        Sabotage::ResetOnCorruptState,
-        Sabotage::RetryOfUnknown,
-        Sabotage::FsyncRetried,
-        Sabotage::BreakerCountsDisconnects,
-        Sabotage::StaleWatermarkAfterAbandon,
-        Sabotage::LateAppendIgnored,
-        Sabotage::EmptyAnswerIsReset,
-        Sabotage::ForkNotNoticed,
-        Sabotage::KeepaliveInTransaction,
-        Sabotage::AckedResentAnew,
-    ];
-}
-
-#[cfg(any(test, feature = "sabotage"))]
-thread_local! {
-    static CHOSEN: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
-}
-
-/// Enables a bug on this thread, or disables it with `None`.
-#[cfg(any(test, feature = "sabotage"))]
-pub fn choose(sabotage: Option<Sabotage>) {
-    CHOSEN.set(sabotage);
-}
-
-/// Whether this bug is enabled.
-#[cfg(any(test, feature = "sabotage"))]
-#[inline]
-pub fn is(sabotage: Sabotage) -> bool {
-    CHOSEN.get() == Some(sabotage)
-}
-
-/// Whether this bug is enabled: never, in this build.
-#[cfg(not(any(test, feature = "sabotage")))]
-#[inline(always)]
-pub const fn is(_: Sabotage) -> bool {
-    false
-}
-
-/// A planted bug that the released [`Sabotage`] has no place for. Only unit tests can enable one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UnitSabotage {
     /// The write of a record is not conditional on the owner's key.
     WriteWithoutOwner,
     /// The write of a record is not conditional on the record's revision.
@@ -140,18 +89,25 @@ pub(crate) enum UnitSabotage {
 
 #[cfg(test)]
 thread_local! {
-    /// The bug that is enabled on this thread.
-    pub(crate) static IN_UNIT_TEST: std::cell::Cell<Option<UnitSabotage>> =
-        const { std::cell::Cell::new(None) };
+    static CHOSEN: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
 }
 
-impl UnitSabotage {
+/// Enables a bug on this thread, or disables it with `None`.
+#[cfg(test)]
+pub fn choose(sabotage: Option<Sabotage>) {
+    CHOSEN.set(sabotage);
+}
+
+impl Sabotage {
+    /// Whether this bug is enabled.
     #[cfg(test)]
     pub fn is_on(self) -> bool {
-        IN_UNIT_TEST.get() == Some(self)
+        CHOSEN.get() == Some(self)
     }
 
+    /// Whether this bug is enabled: never, in this build.
     #[cfg(not(test))]
+    #[inline(always)]
     pub const fn is_on(self) -> bool {
         false
     }

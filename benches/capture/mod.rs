@@ -11,8 +11,7 @@ use std::sync::Arc;
 use tidegate::iggy_wire::command::{Node, PartitionInfo, TopicInfo};
 use tidegate::iggy_wire::{Reply, Request};
 use tidegate::internals::{
-    Answer, Input, Output, Pacing, PgCommand, PgEvent, Pipeline, PipelineConfig, Place,
-    first_routed_source,
+    Input, Output, Pacing, PgCommand, PgEvent, Pipeline, PipelineConfig, Place, first_routed_source,
 };
 use tidegate::pg_wire::query::Rows;
 use tidegate::pg_wire::startup::ServerInfo;
@@ -100,7 +99,7 @@ fn perform(command: Output, postgres: &mut Postgres, iggy: &mut Iggy) -> Option<
             Some(Input::ConnUp { conn, server_version: "0.9.0".into(), place })
         }
         Output::Request { ticket, request, .. } => {
-            Some(Input::replied(ticket, Ok(Answer::Plain(iggy.reply(request)))))
+            Some(Input::replied(ticket, Ok(iggy.reply(request))))
         }
         Output::Persist { source, generation, .. } => {
             Some(Input::Persisted { source, generation, result: Ok(()) })

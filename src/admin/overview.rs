@@ -59,8 +59,8 @@ impl DaemonFacts {
     /// Describes this process, started now.
     pub fn new(config: &Config, shards: u16) -> DaemonFacts {
         let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource {
-            lag_interval: Some(config.mirror_options(&plan.key).idle_pace.poll()),
-            topic_lag_metrics: config.mirror_options(&plan.key).topic_lag_metrics,
+            lag_interval: Some(plan.idle_pace.poll()),
+            topic_lag_metrics: plan.topic_lag_metrics,
             ..ConfiguredSource::from(&**plan)
         });
         let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from));
@@ -81,7 +81,7 @@ impl DaemonFacts {
         let started_at = wall_clock().0;
         let runtime = RuntimeApi::new(config).map(Arc::new);
         let reloads = Arc::default();
-        let packed = config.access.iter().filter(|(_, access)| !access.gateways.is_empty());
+        let packed = config.clusters.iter().filter(|(_, it)| !it.access.gateways.is_empty());
         let gateway_clusters = packed.map(|(key, _)| key.to_string()).collect();
         DaemonFacts {
             version,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use super::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::iggy_wire::decode::StreamTotals;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::evidence::TopicScope;
 use crate::shard::cluster::inventory::{Inspection, NodeInventory, ShownTopic};
@@ -40,8 +39,8 @@ pub(crate) async fn inspect(
         found.roster = roster;
     }
     if (is_first || wants_stream_counters(scope, &known))
-        && let Some(Answer::StreamTotals(streams)) =
-            unless_refused(node.call(&Call::StreamTotals).await)?
+        && let Some(Reply::StreamTotals(streams)) =
+            unless_refused(node.call(&Request::StreamTotals).await)?
     {
         found.streams = Some(streams);
     }

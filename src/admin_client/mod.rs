@@ -38,7 +38,7 @@ pub(crate) use self::surveyor::Surveyor;
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::dialect::Dialect;
-use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
+use crate::iggy_wire::management::{Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::evidence::TopicScope;
 pub(crate) use crate::shard::client::MAX_IN_FLIGHT;
@@ -69,7 +69,7 @@ pub(crate) trait ClusterAdmin {
     fn key(&self) -> &Arc<str>;
 
     /// Sends a call once, without retries. It connects first if there is no connection.
-    async fn attempt(&self, call: &Call) -> Result<Answer, CallError>;
+    async fn attempt(&self, call: &Request) -> Result<Reply, CallError>;
 
     async fn sleep(&self, time: Duration);
 
@@ -142,13 +142,13 @@ pub(crate) trait ClusterAdmin {
 
     /// Makes a call, with retries. The call must be idempotent, because an attempt that got no
     /// reply may still have taken effect.
-    async fn call(&self, call: &Call) -> Result<Answer, AdminError> {
+    async fn call(&self, call: &Request) -> Result<Reply, AdminError> {
         self.repeat(async || self.attempt(call).await).await
     }
 
-    /// Like `call`, for an idempotent `Request` of the kind that the shards also send.
+    /// Like `call`, for a request that is not kept.
     async fn ask(&self, request: Request) -> Result<Reply, AdminError> {
-        self.call(&Call::Plain(request)).await.map(Answer::into_reply)
+        self.call(&request).await
     }
 
     /// Looks up a topic. Returns `None` if the topic or its stream does not exist.
@@ -166,8 +166,8 @@ pub(crate) trait ClusterAdmin {
     /// either an empty list or a "not found" error, so callers must expect both.
     async fn groups(&self, name: &TopicName) -> Result<Vec<GroupInfo>, AdminError> {
         let TopicName { stream, topic } = name.clone();
-        match self.call(&Call::Groups { stream, topic }).await? {
-            Answer::Groups(groups) => Ok(groups),
+        match self.call(&Request::Groups { stream, topic }).await? {
+            Reply::Groups(groups) => Ok(groups),
             _ => Err(AdminError::unexpected_reply(self.key())),
         }
     }
@@ -180,8 +180,8 @@ pub(crate) trait ClusterAdmin {
         consumer: Consumer,
     ) -> Result<Option<u64>, AdminError> {
         let TopicName { stream, topic } = name.clone();
-        match self.call(&Call::Offset { stream, topic, consumer, partition }).await? {
-            Answer::Offset(offset) => Ok(offset),
+        match self.call(&Request::Offset { stream, topic, consumer, partition }).await? {
+            Reply::Offset(offset) => Ok(offset),
             _ => Err(AdminError::unexpected_reply(self.key())),
         }
     }
@@ -411,9 +411,9 @@ impl AdminClient {
 
     /// Asks for the roster without retries, which the waiting request makes.
     async fn has_several_nodes(&self) -> Result<bool, AdminError> {
-        let answer = self.attempt(&Call::Plain(Request::ClusterMetadata)).await;
+        let answer = self.attempt(&Request::ClusterMetadata).await;
         let answer = answer.map_err(|cause| AdminError::new(self.key(), cause));
-        Ok(self.remember_nodes(answer.map(Answer::into_reply))?.are_several())
+        Ok(self.remember_nodes(answer)?.are_several())
     }
 
     /// Reads the partitions over the survey's connections, which saves a login at each node.
@@ -444,7 +444,7 @@ impl ClusterAdmin for AdminClient {
         &self.plan.key
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
+    async fn attempt(&self, call: &Request) -> Result<Reply, CallError> {
         self.link.call(call).await
     }
 

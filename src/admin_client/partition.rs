@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::replica::is_usable_for;
 use super::{AdminClient, AdminError, ClusterAdmin, LinkId};
 use crate::batch::TopicName;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{
     PollFrom, Polled, Record, Relay, Reply, Request, SendTo, ServerError, TopicInfo, Verify,
 };
@@ -160,9 +159,9 @@ impl<'a> PartitionClient<'a> {
     /// The offset of the first message that was appended at or after `time`, if there is one.
     pub async fn first_since(&self, time: UnixMicros) -> Result<Option<u64>, AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
-        let call = Call::FirstSince { stream, topic, partition: self.partition, time };
+        let call = Request::FirstSince { stream, topic, partition: self.partition, time };
         match self.client.repeat(async || self.link().call(&call).await).await? {
-            Answer::Offset(offset) => Ok(offset),
+            Reply::Offset(offset) => Ok(offset),
             _ => Err(AdminError::unexpected_reply(self.cluster())),
         }
     }
@@ -170,11 +169,11 @@ impl<'a> PartitionClient<'a> {
     /// Returns the first message that was appended at or after `time`, as a record of its own.
     pub async fn message_since(&self, time: UnixMicros) -> Result<Option<Record>, AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
-        let call = Call::PollSince { stream, topic, partition: self.partition, time, count: 1 };
+        let call = Request::PollSince { stream, topic, partition: self.partition, time, count: 1 };
         let limit = u32::try_from(OVERSIZE_PERMIT_BYTES).unwrap_or(u32::MAX);
         let answer =
             self.client.repeat(async || self.link().call_within(&call, limit).await).await?;
-        let records = self.records(&self.polled(answer.into_reply())?)?;
+        let records = self.records(&self.polled(answer)?)?;
         Ok(records.into_iter().find(|record| record.appended_at() >= time))
     }
 
@@ -184,7 +183,7 @@ impl<'a> PartitionClient<'a> {
     pub async fn send(&self, record: Relay) -> Result<(), AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
         let to = SendTo::Partition(self.partition);
-        let call = Call::Plain(Request::Send { stream, topic, to, record });
+        let call = Request::Send { stream, topic, to, record };
         let attempts = Cell::new(0);
         let attempt = async || {
             let link = self.link_for_send(attempts.replace(attempts.get() + 1));
@@ -194,7 +193,7 @@ impl<'a> PartitionClient<'a> {
                 _ => Ok(answer),
             }
         };
-        match self.client.repeat(attempt).await?.map(Answer::into_reply) {
+        match self.client.repeat(attempt).await? {
             Ok(Reply::Sent { base_offset: Some(_) }) => Ok(()),
             Ok(_) => Err(AdminError::unexpected_reply(self.cluster())),
             Err(error) => Err(AdminError::new(self.cluster(), error)),
@@ -237,7 +236,7 @@ impl<'a> PartitionClient<'a> {
         let admitted = self.client.poll_window.admit(bytes).await;
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
+        let reply = link.call_within(&poll, limit).await?;
         let reply_bytes = reply.polled_bytes();
         let tcp_round_trip = link.latest_round_trip();
         let connection = admitted.lane();

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use super::{AdminClient, side_by_side};
 use crate::batch::TopicName;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::cluster::nodes::{MOST_HOPS, address_of};
 use crate::shard::cluster::quorum::EndOffsetQuery;
@@ -97,10 +96,10 @@ impl ReplicaSearch<'_> {
         node: &Arc<str>,
         request: Request,
     ) -> Result<Result<Reply, Failure>, CallError> {
-        match self.client.node_link(node).call(&Call::Plain(request)).await {
+        match self.client.node_link(node).call(&request).await {
             Err(error @ CallError::Failed(Failure::Lost | Failure::TimedOut)) => Err(error),
             Err(CallError::Failed(failure)) => Ok(Err(failure)),
-            answer => answer.map(Answer::into_reply).map(Ok),
+            answer => answer.map(Ok),
         }
     }
 }

@@ -12,17 +12,17 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::ClusterAdmin;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::CallError;
 
 /// A call that waits for its answer.
 pub(crate) struct QueuedCall {
-    pub call: Call,
-    caller: oneshot::Sender<Result<Answer, CallError>>,
+    pub call: Request,
+    caller: oneshot::Sender<Result<Reply, CallError>>,
 }
 
 impl QueuedCall {
-    pub fn answer(self, answer: Result<Answer, CallError>) {
+    pub fn answer(self, answer: Result<Reply, CallError>) {
         let _ = self.caller.send(answer);
     }
 }
@@ -60,7 +60,7 @@ impl ClusterAdmin for QueuedAdmin {
         &self.key
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
+    async fn attempt(&self, call: &Request) -> Result<Reply, CallError> {
         let (caller, answer) = oneshot::channel();
         self.calls.borrow_mut().push(QueuedCall { call: call.clone(), caller });
         answer.await.expect("every call is answered")

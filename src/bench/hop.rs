@@ -60,11 +60,6 @@ pub struct LatencyArgs {
     pub json: bool,
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &LatencyArgs) -> Exit {
-    finish(args.json, perform(args, Brokers::default()))
-}
-
 /// Runs the benchmark on these brokers and returns its report.
 pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     let shape = Shape { size: args.size, record: 1, partitions: args.partitions };

@@ -105,7 +105,7 @@ impl Lane {
 
     /// True once the save of `generation`, or a later one, is on disk.
     pub fn reached(&self, generation: u64) -> bool {
-        self.durable_generation >= generation || sabotage::is(Sabotage::AckBeforeDurable)
+        self.durable_generation >= generation || Sabotage::AckBeforeDurable.is_on()
     }
 
     /// The generation on disk.

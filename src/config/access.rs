@@ -1,6 +1,4 @@
-//! The settings for reaching a cluster that [`ClusterPlan`] does not hold: TLS, gateways,
-//! congestion control, and the origin of the credentials. `ClusterPlan` is a released type and
-//! cannot get new fields.
+//! How a cluster is reached: TLS, gateways, congestion control, and the origin of the credentials.
 //!
 //! References such as `${file:/path}` are kept as they were written, so that the driver can read
 //! the file again and pick up a rotated password or certificate.
@@ -16,16 +14,16 @@ use super::reader::{Section, short, words};
 use super::secret::{self, Secrets, credential_problem};
 use crate::secret::Secret;
 
-/// Of one cluster.
+/// The part of a [`ClusterPlan`] that the thread which dials keeps up to date.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AccessPlan {
+pub struct AccessPlan {
     /// `None` for plain TCP.
-    pub tls: Option<TlsPlan>,
+    pub(crate) tls: Option<TlsPlan>,
     /// `None` unless a part of the credentials is in a file.
-    pub login: Option<LoginPlan>,
-    pub congestion_control: CongestionControl,
+    pub(crate) login: Option<LoginPlan>,
+    pub(crate) congestion_control: CongestionControl,
     /// `host:port` of each gateway, in the order in which they are tried.
-    pub gateways: Vec<String>,
+    pub(crate) gateways: Vec<String>,
 }
 
 /// `congestion_control`.

@@ -40,6 +40,20 @@ pub(crate) struct CaptureSettings {
     pub operations: Operations,
     /// The routing rules.
     pub routing: RoutingPlan,
+    /// `snapshot = "initial"`: send the existing rows of each captured table once.
+    pub has_initial_snapshot: bool,
+    /// The tables that get no initial snapshot.
+    pub snapshot_exclude: Vec<TableName>,
+    /// The size up to which a table is sent again if a migration has made its copies wrong.
+    pub max_repair_bytes: Option<u64>,
+    /// Whether consumers keep the rows of a table partition that is dropped or detached.
+    pub keeps_removed_partitions: bool,
+    /// Create the slot as a failover slot, which standbys copy.
+    pub failover: bool,
+    /// The prefixes of the logical messages to deliver.
+    pub message_prefixes: Vec<String>,
+    /// The lease of the group that shares the capture. The member sets it.
+    pub lease: Option<std::time::Duration>,
 }
 
 /// How upstream retains data that was read. It follows from the kind of source and cannot be

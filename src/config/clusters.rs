@@ -19,7 +19,6 @@ pub(super) struct DeclaredClusters {
     /// A cluster with errors has a key but no plan, so references to it are not reported as
     /// missing.
     by_key: BTreeMap<Arc<str>, Option<Arc<ClusterPlan>>>,
-    pub access: BTreeMap<Arc<str>, AccessPlan>,
 }
 
 impl DeclaredClusters {
@@ -43,23 +42,17 @@ impl DeclaredClusters {
 
 pub(super) fn read(root: &Section<'_>) -> DeclaredClusters {
     let mut by_key = BTreeMap::new();
-    let mut access = BTreeMap::new();
     if let Some(section) = root.table("clusters") {
         for (key, cluster) in section.tables() {
             cluster.refuse_unknown("cluster");
-            let (plan, how) = read_cluster(key, &cluster).unzip();
-            by_key.insert(Arc::from(key), plan.map(Arc::new));
-            access.extend(how.map(|how| (Arc::from(key), how)));
+            by_key.insert(Arc::from(key), read_cluster(key, &cluster).map(Arc::new));
         }
     }
-    DeclaredClusters { by_key, access }
+    DeclaredClusters { by_key }
 }
 
 /// Reads one cluster with its credentials, and no other part of the file.
-pub(super) fn read_one(
-    doc: &Document<'_>,
-    key: &str,
-) -> Result<Option<(ClusterPlan, AccessPlan)>, ConfigErrors> {
+pub(super) fn read_one(doc: &Document<'_>, key: &str) -> Result<Option<ClusterPlan>, ConfigErrors> {
     let table = super::parse_toml(doc)?;
     let section = doc.root(&table).table("clusters").and_then(|clusters| clusters.table(key));
     let cluster = section.and_then(|section| read_cluster(key, &section));
@@ -141,7 +134,7 @@ const ADDRESS_EXAMPLE: &str = "\"host:port\", such as \"10.0.0.1:8090\"";
 /// The most addresses of one cluster.
 const MOST_ADDRESSES: usize = 64;
 
-fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, AccessPlan)> {
+fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
     let named = is_cluster_key(key);
     if !named {
         section.fail_here(words(
@@ -176,7 +169,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
         let note = "longer for a mirror if the server reports several nodes";
         section.record("settle", Used::Implied(settle.configured.into(), note));
     }
-    let plan = ClusterPlan {
+    let mut plan = ClusterPlan {
         key: key.into(),
         addresses,
         credentials: credentials?,
@@ -184,9 +177,10 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
         request_timeout,
         settle,
         allow_untested_server,
+        access: AccessPlan { tls, login: None, congestion_control, gateways },
     };
-    let login = LoginPlan::of(section, &plan, wishes);
-    named.then_some((plan, AccessPlan { tls, login, congestion_control, gateways }))
+    plan.access.login = LoginPlan::of(section, &plan, wishes);
+    named.then_some(plan)
 }
 
 fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<ConnectionString> {
@@ -395,7 +389,9 @@ mod tests {
                  topic = 't'\n"
             );
             let config = Config::parse(&text, "t.toml", &SystemSecrets);
-            config.map(|config| config.access["c"].gateways.clone()).map_err(|all| all.to_string())
+            config
+                .map(|config| config.clusters["c"].access.gateways.clone())
+                .map_err(|all| all.to_string())
         };
         assert_eq!(read("'g:1'").unwrap(), ["g:1"]);
         assert_eq!(read("['h:2', '[::1]:1']").unwrap(), ["h:2", "[::1]:1"]);

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use super::OnBadRecord;
 use super::clusters::{DeclaredClusters, canonical_address};
-use super::mirror_options::BadRecordPolicy;
 use super::reader::{Document, FindingText, words};
 use super::rules::RuleOrigin;
 use super::sources::iggy::Edge;
@@ -64,7 +64,7 @@ pub(super) fn check(
         delivery.routing.admission.mirrored = mirrored.map(|(_, topic)| (*topic).clone()).collect();
         // A mapping that is fetched later must not name them either.
         delivery.routing.admission.mirrored.extend(reads);
-        if let SourcePlan::PostgresCdc(capture, _) = &mut plan.source {
+        if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
             Arc::make_mut(capture).routing = delivery.routing.clone();
         }
     }
@@ -75,14 +75,14 @@ pub(super) fn check(
 
 /// Refuses a dead-letter topic that a mirror writes, or would write once a pattern finds a match.
 fn dead_letters(doc: &Document<'_>, sources: &DeclaredSources, identity: impl Fn(&str) -> usize) {
-    let mirrors = || sources.mirrors.iter().map(|it| (it, &sources.mirror_options[&it.key]));
-    for (plan, options) in mirrors() {
-        let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record else { continue };
-        let mut there = mirrors().filter(|(it, _)| identity(&it.to.key) == identity(&plan.to.key));
-        let writer = there.find_map(|(other, options)| {
+    let mirrors = || sources.mirrors.iter();
+    for plan in mirrors() {
+        let OnBadRecord::DeadLetter(topic) = &plan.on_bad_record else { continue };
+        let mut there = mirrors().filter(|it| identity(&it.to.key) == identity(&plan.to.key));
+        let writer = there.find_map(|other| {
             let listed = other.topics.iter().find(|it| it.downstream == *topic);
             let listed = listed.map(|it| it.upstream.clone());
-            Some((&other.key, listed.or_else(|| options.selection.original_of(topic))?))
+            Some((&other.key, listed.or_else(|| other.selection.original_of(topic))?))
         });
         let Some((source, upstream)) = writer else { continue };
         let said = words(

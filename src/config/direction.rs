@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::reader::{Section, words};
 use super::sources::DeclaredSources;
-use super::{Config, MirrorOptions, MirrorPlan, TopicPlan};
+use super::{Config, MirrorPlan, TopicPlan};
 use crate::batch::Direction;
 
 /// Gives the direction of a source from `state_dir` and its key. `None` leaves it as written.
@@ -45,8 +45,8 @@ pub(crate) fn read(file: &Path) -> Result<Option<Direction>, String> {
 }
 
 /// The direction in which this plan copies.
-pub(crate) fn of(plan: &MirrorPlan, options: &MirrorOptions) -> Direction {
-    let patterns = options.selection.patterns.iter().map(|it| it.plan(&it.pattern.text()));
+pub(crate) fn of(plan: &MirrorPlan) -> Direction {
+    let patterns = plan.selection.patterns.iter().map(|it| it.plan(&it.pattern.text()));
     let renamed = plan.topics.iter().cloned().chain(patterns).filter(|it| !it.is_one());
     let names = |TopicPlan { upstream: up, downstream: down }| {
         [[up.stream, up.topic], [down.stream, down.topic]].map(|it| it.map(|it| it.to_string()))
@@ -76,13 +76,13 @@ impl Reversal {
         (clusters || names).then_some(Reversal { clusters, names })
     }
 
-    fn apply(self, plan: &mut MirrorPlan, options: &mut MirrorOptions) {
+    fn apply(self, plan: &mut MirrorPlan) {
         if self.clusters {
             std::mem::swap(&mut plan.from, &mut plan.to);
         }
         if self.names {
             plan.topics.iter_mut().for_each(swap_names);
-            options.selection = options.selection.reversed();
+            plan.selection = Arc::new(plan.selection.reversed());
         }
     }
 }
@@ -107,12 +107,9 @@ pub(super) fn apply(
                 .fail("from", words(why, "the direction that `tidegate failback` saved", advice));
             None
         });
-        let (Some(wanted), Some(options)) = (wanted, sources.mirror_options.get_mut(&plan.key))
-        else {
-            continue;
-        };
-        let Some(reversal) = Reversal::between(&of(plan, options), &wanted) else { continue };
-        reversal.apply(Arc::make_mut(plan), Arc::make_mut(options));
+        let Some(wanted) = wanted else { continue };
+        let Some(reversal) = Reversal::between(&of(plan), &wanted) else { continue };
+        reversal.apply(Arc::make_mut(plan));
         let own = format!("{}.", section.path());
         for edge in sources.edges.iter_mut().filter(|edge| edge.path.starts_with(&own)) {
             (edge.from, edge.to) = (plan.from.key.clone(), plan.to.key.clone());
@@ -132,7 +129,7 @@ impl Config {
     /// The direction in which a mirror copies.
     pub fn direction(&self, source: &str) -> Option<Direction> {
         let plan = self.mirrors.iter().find(|plan| *plan.key == *source)?;
-        Some(of(plan, &self.mirror_options(source)))
+        Some(of(plan))
     }
 
     /// Reverses a mirror unless it has this direction.
@@ -140,8 +137,7 @@ impl Config {
         let reversal = self.direction(source).and_then(|own| Reversal::between(&own, wanted));
         let plan = self.mirrors.iter_mut().find(|plan| *plan.key == *source);
         if let (Some(reversal), Some(plan)) = (reversal, plan) {
-            let options = self.mirror_options.entry(plan.key.clone()).or_default();
-            reversal.apply(Arc::make_mut(plan), Arc::make_mut(options));
+            reversal.apply(Arc::make_mut(plan));
         }
     }
 
@@ -208,13 +204,16 @@ mod tests {
     #[test]
     fn a_reversed_pattern_takes_the_prefix_off_and_a_second_reversal_restores_it() {
         let mut config = parse(&[FORWARD, RENAMES], Some(&golden())).unwrap();
-        let selection = config.mirror_options("dr").selection.clone();
+        let selection = config.mirrors[0].clone().selection.clone();
         let copy =
             |stream| selection.matching(&TopicName::new(stream, "t")).map(|it| it.downstream);
         assert_eq!(copy("dr.shop"), Some(TopicName::new("shop", "t")));
         assert_eq!([copy("shop"), copy("dr."), copy("dr.tmp1")], [None, None, None]);
         config.set_direction("dr", &golden().reversed());
-        assert_eq!(config.mirror_options, parse(&[FORWARD, RENAMES], None).unwrap().mirror_options);
+        assert_eq!(
+            config.mirrors[0].selection,
+            parse(&[FORWARD, RENAMES], None).unwrap().mirrors[0].selection
+        );
     }
 
     #[test]

@@ -59,9 +59,8 @@ impl Config {
         let text = read_config(path)?;
         let name = path.display().to_string();
         let document = Document::new(text.expose(), &name, &SystemSecrets, true);
-        if let Some((plan, access)) = super::clusters::read_one(&document, cluster)? {
+        if let Some(plan) = super::clusters::read_one(&document, cluster)? {
             self.clusters.insert(cluster.into(), plan.into());
-            self.access.insert(cluster.into(), access);
         }
         Ok(())
     }

@@ -17,7 +17,6 @@
 pub(crate) mod access;
 mod admin;
 pub mod budget;
-mod capture_options;
 pub mod capture_plan;
 mod clusters;
 pub(crate) mod column_rules;
@@ -35,7 +34,6 @@ mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
 mod login_files;
-pub(crate) mod mirror_options;
 pub mod plan;
 pub mod postgres;
 pub(crate) mod reader;
@@ -61,7 +59,6 @@ use toml::de::DeTable;
 
 use reader::{FindingText, words};
 
-pub(crate) use capture_options::CaptureOptions;
 pub(crate) use column_rules::{ColumnFilter, ColumnList, ColumnRules};
 pub(crate) use coordination::{ClientTls, CoordinationPlan};
 pub(crate) use difference::ConfigDifference;
@@ -69,7 +66,6 @@ pub(crate) use idle_pace::IdlePace;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_config, read_effective};
-pub(crate) use mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, SAMPLE_OPERATIONS, Sample};
 pub(crate) use routed::{DeliveryPlan, Dialect, RoutedPlan, RowFormat};
@@ -107,6 +103,7 @@ pub(crate) use transforms::mapping::MappingUrl;
 pub(crate) use transforms::route::{RouteTransform, Selector};
 pub(crate) use wording::nearest;
 
+pub use access::AccessPlan;
 pub use admin::{AdminToken, Listen};
 pub(crate) use admin::{LONGEST_SOCKET_PATH, new_admin_token};
 pub use capture_plan::*;
@@ -152,7 +149,6 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let Some(daemon) = daemon.filter(|_| !doc.has_findings()) else {
         return Err(doc.take_errors());
     };
-    let access = clusters.access.clone();
     let clusters = clusters.plans();
     let mut settings = describe::SettingDigests::of(&table, &doc.record);
     // The digests follow the references in connection strings.
@@ -167,11 +163,8 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
         admin,
         iggy_api,
         coordination,
-        access,
         clusters,
-        imports: sources.imports,
         mirrors: sources.mirrors,
-        mirror_options: sources.mirror_options,
         routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
         warnings: doc.take_warnings(),
         refused: Vec::new(),

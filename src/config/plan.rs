@@ -13,11 +13,13 @@ use super::admin::{AdminToken, Listen};
 use super::capture_plan::CaptureSettings;
 use super::clusters::Settle;
 use super::error::{ConfigError, ConfigErrors};
+use super::idle_pace::IdlePace;
 use super::iggy_connectors::{self, RefusedSource};
-use super::mirror_options::MirrorOptions;
 use super::routed::RoutedPlan;
+use super::selection::Selection;
 use crate::batch::{SourceKey, TopicName};
 use crate::secret::Secret;
+use crate::time::Timestamp;
 
 /// The complete configuration of a daemon.
 #[derive(Clone, Debug)]
@@ -36,14 +38,8 @@ pub(crate) struct Config {
     /// `None` for a daemon that runs alone.
     pub coordination: Option<Arc<super::CoordinationPlan>>,
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
-    /// By the same keys. The driver gets it through `ResolverThread::for_clusters`.
-    pub access: BTreeMap<Arc<str>, AccessPlan>,
-    /// The `import_state` of each source that has one.
-    pub imports: BTreeMap<SourceKey, PathBuf>,
     /// The sources of `kind = "iggy"`, in key order.
     pub mirrors: Vec<Arc<MirrorPlan>>,
-    /// By the keys of `mirrors`; see [`Config::mirror_options`].
-    pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// The sources of every other kind, in key order.
     pub routed: Vec<RoutedPlan>,
     /// Settings that are valid but probably not intended.
@@ -55,9 +51,14 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    /// The options of a mirror. One that comes from the released `Plan` has the defaults.
-    pub fn mirror_options(&self, source: &str) -> Arc<MirrorOptions> {
-        self.mirror_options.get(source).cloned().unwrap_or_default()
+    /// The `import_state` of each source that has one.
+    pub fn imports(&self) -> BTreeMap<SourceKey, &PathBuf> {
+        let mirrors = self.mirrors.iter().map(|it| (&it.key, &it.import_state));
+        let routed = self.routed.iter().map(|it| (&it.delivery.key, &it.import_state));
+        mirrors
+            .chain(routed)
+            .filter_map(|(key, path)| Some((key.clone(), path.as_ref()?)))
+            .collect()
     }
 
     pub fn admin_tls(&self) -> Option<&super::http::listener::TlsFiles> {
@@ -96,6 +97,20 @@ impl Config {
                     sources.s = { kind = 'random', to = 'c', stream = 's', topic = 't' }";
         let config = Config::parse(text, "empty.toml", &super::SystemSecrets).unwrap();
         Config { clusters: BTreeMap::new(), routed: Vec::new(), has_auto_buffers: false, ..config }
+    }
+}
+
+#[cfg(test)]
+impl MirrorPlan {
+    /// A mirror of `s/t` with the defaults of the configuration file, for tests to change.
+    pub(crate) fn example() -> MirrorPlan {
+        let text = "daemon.state_dir = '/nowhere'\n\
+                    clusters.east = { address = 'east:1', token = 't' }\n\
+                    clusters.west = { address = 'west:1', token = 't' }\n\
+                    [sources.m]\nkind = 'iggy'\nfrom = 'east'\nto = 'west'\n\
+                    include = [{ stream = 's', topic = 't' }]";
+        let config = Config::parse(text, "example.toml", &super::SystemSecrets).unwrap();
+        MirrorPlan::clone(&config.mirrors[0])
     }
 }
 
@@ -165,6 +180,8 @@ pub struct ClusterPlan {
     pub settle: Settle,
     /// Accept a server other than 0.9.x.
     pub allow_untested_server: bool,
+    /// TLS, gateways and the files of the credentials. The default is plain TCP.
+    pub access: AccessPlan,
 }
 
 /// Login of one cluster. `Debug` never shows the secret.
@@ -251,10 +268,35 @@ pub struct MirrorPlan {
     pub on_nonempty_destination: OnNonemptyDestination,
     /// The policy when the upstream topic does not exist.
     pub on_missing_upstream: OnMissingUpstream,
-    /// The policy when the destination never accepts a record.
-    pub on_bad_record: OnBadRecord,
     /// The policy for an unreadable state file.
     pub on_corrupt_state: OnCorruptState,
+    /// The policy when the destination never accepts a record.
+    pub(crate) on_bad_record: OnBadRecord,
+    /// The patterns that add further topics. Each topic that they find gets a copy of the plan.
+    pub(crate) selection: Arc<Selection>,
+    /// `None` syncs the options of the topics that a pattern adds, and not those of listed ones.
+    pub(crate) sync_topic_options: Option<bool>,
+    /// How often the offsets of consumer groups are copied, if they are.
+    pub(crate) sync_consumer_offsets: Option<Duration>,
+    /// The consumers outside groups whose offsets are copied too.
+    pub(crate) standalone_consumers: Arc<[ConsumerId]>,
+    pub(crate) sync_permissions: bool,
+    /// The limit on the whole source's reads from upstream.
+    pub(crate) max_bytes_per_second: Option<u64>,
+    pub(crate) max_upstream_connections: MaxConnections,
+    pub(crate) idle_pace: IdlePace,
+    /// The most topics whose lag the metrics show. `None` shows none.
+    pub(crate) topic_lag_metrics: Option<usize>,
+    /// `initial_offset` as a time. That field then says `InitialOffset::Earliest`.
+    pub(crate) start_time: Option<Timestamp>,
+    /// A state file of Iggy's connectors runtime, from which a new source takes its positions.
+    pub(crate) import_state: Option<PathBuf>,
+}
+
+impl MirrorPlan {
+    pub(crate) fn follows_history(&self) -> bool {
+        self.on_history_changed == OnHistoryChanged::Follow
+    }
 }
 
 /// One topic of a mirror.
@@ -311,6 +353,9 @@ pub enum OnHistoryChanged {
     Fail,
     /// Copy the new history from its first message.
     Restart,
+    /// Follow a purge or a recreation, and stop the feed at any change that cannot be followed
+    /// safely. A routed mirror does not have this policy.
+    Follow,
 }
 
 /// `on_destination_lost`.
@@ -342,13 +387,6 @@ pub enum OnMissingUpstream {
     Fail,
 }
 
-/// `on_bad_record`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnBadRecord {
-    /// Stop the feed at the record.
-    Fail,
-}
-
 /// `on_corrupt_state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnCorruptState {
@@ -356,4 +394,31 @@ pub enum OnCorruptState {
     Fail,
     /// Rename the file and start without a position.
     Reset,
+}
+
+/// An entry of `standalone_consumers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConsumerId {
+    Name(Arc<str>),
+    Number(u32),
+}
+
+/// `max_upstream_connections`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MaxConnections(pub usize);
+
+impl Default for MaxConnections {
+    fn default() -> MaxConnections {
+        MaxConnections(64)
+    }
+}
+
+/// `on_bad_record`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum OnBadRecord {
+    #[default]
+    Fail,
+    Skip,
+    /// A topic of the destination cluster.
+    DeadLetter(TopicName),
 }

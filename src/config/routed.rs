@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::capture_plan::{CaptureSettings, EnvelopePlan, RequireDurable, TableSelection};
+use super::capture_plan::{EnvelopePlan, RequireDurable, TableSelection};
 use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
@@ -17,7 +17,7 @@ use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
-use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform};
+use super::{Assertion, CaptureSettings, OnRowMoved, RouteTransform, Selector, Transform};
 use crate::batch::{SourceKey, TopicName};
 
 /// A source that the routed feed runs: every kind but the mirror.
@@ -27,19 +27,15 @@ pub(crate) struct RoutedPlan {
     pub kind: &'static str,
     pub delivery: Arc<DeliveryPlan>,
     pub source: SourcePlan,
+    /// A state file of Iggy's connectors runtime, from which a new source takes its position.
+    pub import_state: Option<std::path::PathBuf>,
 }
 
 impl RoutedPlan {
     /// The settings of a source that reads a replication slot.
     pub fn capture(&self) -> Option<&Arc<CaptureSettings>> {
-        let SourcePlan::PostgresCdc(capture, _) = &self.source else { return None };
+        let SourcePlan::PostgresCdc(capture) = &self.source else { return None };
         Some(capture)
-    }
-
-    /// The further settings of such a source.
-    pub fn capture_options(&self) -> Option<&Arc<CaptureOptions>> {
-        let SourcePlan::PostgresCdc(_, options) = &self.source else { return None };
-        Some(options)
     }
 
     /// The settings of a routed mirror.
@@ -138,9 +134,6 @@ pub(crate) struct DeliveryPlan {
     pub rules: Arc<RuleSet>,
     /// `stream_template` and `topic_template`.
     pub template: Option<TableTemplate>,
-    /// `on_missing_destination = "dead_letter"`, which the released type in `routing` cannot say.
-    /// That has `Error` then, so that a program that sees only it loses no message.
-    pub dead_letters_unmatched: bool,
     /// `topic_defaults.segment_size`, in bytes. `None`: the server's default.
     pub segment_size: Option<u64>,
     pub on_row_moved: OnRowMoved,

@@ -167,6 +167,8 @@ pub enum OnMissingDestination {
     Drop,
     /// Hold the message and report it.
     Error,
+    /// The row goes to the dead-letter topic.
+    DeadLetter,
 }
 
 /// `[sources.<key>.routing.circuit_breaker]`.

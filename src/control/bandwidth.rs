@@ -7,7 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::shard::snapshot::FeedReport;
+use super::Control;
+use crate::config::MirrorPlan;
+use crate::shard::event::Input;
+use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::snapshot::{FeedReport, ShardReport};
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -59,6 +63,21 @@ impl ShardShare {
 pub(super) struct Bandwidth(BTreeMap<u16, ShardShare>);
 
 impl Bandwidth {
+    /// Answers a shard's report with its part of the mirror's limit, if there is one.
+    pub fn answer_report(&mut self, control: &Control, plan: &MirrorPlan, report: &ShardReport) {
+        let Some(limit) = plan.max_bytes_per_second else { return };
+        // The members of a group divide the limit by the partitions that they own.
+        let share = control.group.as_ref().map(|group| group.status().share(&plan.key));
+        let (own, all) = share.filter(|(own, _)| *own > 0).unwrap_or((1, 1));
+        let limit = (limit / all as u64 * own as u64).max(1);
+        let shard = report.figures.shard;
+        let feeds = report.feeds.iter().filter(|feed| feed.source == plan.key);
+        let Some(feed) = feeds.clone().next() else { return self.remove(shard) };
+        let rate =
+            self.handle_report(limit, control.clock.now().mono, shard, ShardUsage::of(feeds));
+        control.shards.send(shard, Input::Mirror(feed.id, MirrorEvent::Rate(rate)));
+    }
+
     /// Takes the report of a shard, and returns its new part of `limit`.
     pub fn handle_report(&mut self, limit: u64, now: Millis, shard: u16, usage: ShardUsage) -> u64 {
         let used = self.0.remove(&shard).map_or(0, |before| {

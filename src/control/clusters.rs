@@ -13,7 +13,8 @@ use std::time::Duration;
 use super::Control;
 use crate::admin_client::Surveyor;
 use crate::batch::TopicName;
-use crate::config::{ClusterPlan, IdlePace, MirrorOptions, MirrorPlan};
+use crate::config::selection::Selection;
+use crate::config::{ClusterPlan, IdlePace, MirrorPlan};
 use crate::ingest::evidence::{Evidence, TopicScope};
 use crate::shard::cluster::view::{ClusterView, Quorum};
 use crate::shard::event::Input;
@@ -212,7 +213,7 @@ impl ClusterUse {
     fn of(control: &Control, key: &Arc<str>) -> ClusterUse {
         let mut usage = ClusterUse::unused();
         for mirror in control.mirrors.borrow().iter() {
-            usage.add_mirror(key, &mirror.plan, &mirror.options);
+            usage.add_mirror(key, &mirror.plan);
         }
         let pause = IdlePace::default().node_comparison();
         for (source, routed) in control.routed.borrow().iter() {
@@ -228,17 +229,17 @@ impl ClusterUse {
         usage
     }
 
-    pub fn add_mirror(&mut self, key: &Arc<str>, plan: &MirrorPlan, options: &MirrorOptions) {
-        let pause = options.idle_pace.node_comparison();
+    pub fn add_mirror(&mut self, key: &Arc<str>, plan: &MirrorPlan) {
+        let pause = plan.idle_pace.node_comparison();
         if plan.from.key == *key {
             self.add_source(&plan.from, pause);
             self.scope.names.extend(plan.topics.iter().map(|it| it.upstream.clone()));
-            self.scope.selections.push(options.selection.clone());
+            self.scope.selections.push(Selection::clone(&plan.selection));
         }
         if plan.to.key == *key {
             self.add_source(&plan.to, pause * DESTINATION_SLOWDOWN);
             self.scope.names.extend(plan.topics.iter().map(|it| it.downstream.clone()));
-            self.scope.selections.push(options.selection.reversed());
+            self.scope.selections.push(plan.selection.reversed());
         }
     }
 

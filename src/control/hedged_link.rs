@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use futures_util::future;
 
-use crate::iggy_wire::Request;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::event::CallError;
 use crate::status::bottleneck::LONG_PATH;
@@ -80,13 +79,13 @@ impl<'a> HedgedLink<'a> {
     /// Opens the second connection, which ends with the first link. Returns whether it is usable.
     pub async fn open_second(&self) -> bool {
         let Some(second) = self.first.link_to_same_node().await else { return false };
-        let has_answered = second.call(&Call::Plain(Request::Ping)).await.is_ok();
+        let has_answered = second.call(&Request::Ping).await.is_ok();
         self.second.replace(has_answered.then_some(second));
         self.connected_second().is_some()
     }
 
     /// Sends the call, and repeats it once if it is overdue. Only the first link's errors count.
-    pub async fn call(&self, call: &Call) -> Result<Answer, CallError> {
+    pub async fn call(&self, call: &Request) -> Result<Reply, CallError> {
         let overdue_after = self.listing_times.borrow().overdue_after();
         let Some((second, overdue_after)) = self.connected_second().zip(overdue_after) else {
             return self.first.call(call).await;
@@ -141,11 +140,12 @@ mod tests {
             request_timeout: timeout,
             settle: Settle::always(timeout),
             allow_untested_server: true,
+            access: Default::default(),
         });
         Runtimes::new(IoDriver::Epoll).build().unwrap().0.block_on(async {
             let resolver = Resolver::new(ResolverThread::start().unwrap()).unwrap();
             let first = SharedLink::new(plan, resolver, None);
-            let call = Call::Plain(Request::Streams);
+            let call = Request::Streams;
             let link = HedgedLink::new(&first);
             link.call(&call).await.unwrap();
             link.handle_listing(100, Duration::from_millis(500));

@@ -47,20 +47,25 @@ impl Import {
     }
 }
 
-/// The import of each source that has `import_state` and no state, or why it cannot start.
-pub(crate) fn pending<'c>(
-    config: &'c Config,
+/// The import of each wanted source that has `import_state` and no state, or why it cannot start.
+pub(crate) fn pending(
+    config: &Config,
     files: &StateFiles,
-) -> Vec<(&'c SourceKey, Result<Import, String>)> {
-    let imports = config.imports.iter().filter(|(source, _)| files.is_new(source));
-    let import = |(source, path): (&'c SourceKey, &PathBuf)| {
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<(SourceKey, Result<Import, String>)> {
+    let imports = config
+        .imports()
+        .into_iter()
+        .filter(|(source, _)| is_wanted(source) && files.is_new(source));
+    let import = |(source, path): (SourceKey, &PathBuf)| {
         let refusal = |why| {
             format!(
                 "import_state {path:?} cannot be imported: {why}; correct the path or the file, \
                  or remove import_state to start as new"
             )
         };
-        (source, examine(config, source, path).map_err(refusal))
+        let import = examine(config, &source, path).map_err(refusal);
+        (source, import)
     };
     imports.map(import).collect()
 }
@@ -152,14 +157,18 @@ impl Imports {
     }
 }
 
-/// Saves every pending import and adds it to `files`.
-pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Imports {
+/// Saves the pending import of each source that is starting, and adds it to `files`.
+pub(super) fn apply(
+    config: &Config,
+    files: &mut StateFiles,
+    is_starting: impl Fn(&str) -> bool,
+) -> Imports {
     let mut imports = Imports::default();
-    for (source, import) in pending(config, files) {
+    for (source, import) in pending(config, files, is_starting) {
         imports.slots.extend(import.as_ref().is_ok_and(Import::needs_slot).then(|| source.clone()));
         let saved = import.and_then(|Import { text, is_passed_over, content }| {
             if let Some(content) = content {
-                save(&config.daemon.state_dir, source, content, files)
+                save(&config.daemon.state_dir, &source, content, files)
                     .map_err(|error| format!("the imported state cannot be saved: {error}"))?;
             }
             Ok((text, is_passed_over))

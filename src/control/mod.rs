@@ -36,7 +36,6 @@ mod partition_search;
 pub(crate) mod paths;
 mod pauses;
 pub(crate) mod placement;
-mod policies;
 pub(crate) mod provision;
 mod publisher;
 pub(crate) mod readiness;
@@ -193,7 +192,7 @@ pub(crate) fn run(
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
-        let resolver = ResolverThread::for_clusters(&config.access)?;
+        let resolver = ResolverThread::for_clusters(&config.clusters)?;
         let calls = options.blocking_calls.clone();
         let state_dir = Arc::new(StateDir::watched(config.daemon.state_dir.clone(), calls));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
@@ -234,7 +233,7 @@ pub(crate) fn run(
         hear_shards(control.clone(), inbox, signal);
         options.stop.into_iter().for_each(|waker| stop_on(control.clone(), waker));
         let mut files = files.clone();
-        let imports = import::apply(config, &mut files);
+        let imports = import::apply(config, &mut files, |_| true);
         remove_spills(&control.state_dir);
         let ControlOptions { accept_gap, failed, locked, .. } = options;
         let start = SourceStartInputs { files, imports, accept_gap, failed, locked };

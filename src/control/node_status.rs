@@ -27,7 +27,7 @@ pub(super) fn add(
     for mirror in mirrors.iter() {
         let reads = move |name: &TopicName| {
             mirror.plan.topics.iter().any(|topic| topic.upstream == *name)
-                || mirror.options.selection.matching(name).is_some()
+                || mirror.plan.selection.matching(name).is_some()
         };
         sources.push(SourceClusters {
             key: mirror.plan.key.clone(),

@@ -377,7 +377,7 @@ impl Reloader {
         let config = config.clone();
         let accept_gap = self.accept_gap.clone();
         let work = Arc::new(move || {
-            resolver.reload(&config.access, &clusters);
+            resolver.reload(&config.clusters, &clusters);
             let mut failed = workers.lock().reload(&config, requests.clone(), &stopped);
             let (files, imports) = read_state(&config, &started).unwrap_or_else(|why| {
                 failed.extend(started.iter().map(|source| (source.clone(), why.clone())));
@@ -450,9 +450,7 @@ fn read_state(
     let read = files::read_state_files_of(dir, |source| sources.contains(source));
     let mut files = read.map_err(|error| error.to_string())?;
     files::settle(dir, &files).map_err(|error| format!("state_dir cannot be synced: {error}"))?;
-    let mut config = config.clone();
-    config.imports.retain(|source, _| sources.contains(source));
-    let imports = import::apply(&config, &mut files);
+    let imports = import::apply(config, &mut files, |source| sources.contains(source));
     Ok((files, imports))
 }
 

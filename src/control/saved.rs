@@ -67,8 +67,7 @@ pub(crate) fn copy_to_new_shards(
     refuse_routed_entries(&found)?;
     let files: Vec<&StateFile> = found.usable().collect();
     let mut saved = SavedSource::default();
-    if plan.on_corrupt_state != OnCorruptState::Fail || !sabotage::is(Sabotage::ResetOnCorruptState)
-    {
+    if plan.on_corrupt_state != OnCorruptState::Fail || !Sabotage::ResetOnCorruptState.is_on() {
         saved.set_aside = to_set_aside(&found, plan.on_corrupt_state)?;
     }
     saved.feeds = newest_feeds(files.iter().copied());
@@ -317,7 +316,7 @@ pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize
     for (source, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
         let files = found.iter().filter(|file| file.source == source.key);
         let saved = newest_feeds(files.filter_map(|file| file.state.as_ref().ok()));
-        let selection = &plan.mirror_options(&source.key).selection;
+        let selection = &source.selection;
         let numbers = TopicNumbers::new(source, selection, first_topic);
         feeds.extend(saved.iter().filter_map(|it| Some((numbers.of(it)?, it.partition))));
         let patterns = selection.patterns.iter().map(|it| discovered_number(&it.pattern.text()));

@@ -49,14 +49,13 @@ impl SourceStartInputs {
             if control.mirror(&plan.key).is_some() {
                 continue;
             }
-            let options = config.mirror_options(&plan.key);
             let place = (placement, first_topic);
             if config.is_shared(&plan.key) {
-                let shared = SharedPlan::Mirror(plan.clone(), options, place);
+                let shared = SharedPlan::Mirror(plan.clone(), place);
                 self.share(control, config, &plan.key, shared);
                 continue;
             }
-            let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), options, place));
+            let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), place));
             control.mirrors.borrow_mut().push(source.clone());
             control.commands.restore_pause(control, &plan.key);
             control.local_ledgers.load(&control.state_dir.access(), &plan.key);
@@ -95,7 +94,7 @@ impl SourceStartInputs {
         let plan = &source.plan;
         let unreadable = |why| (reason::STATE_UNREADABLE, why);
         self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
-        let selection = &source.options.selection;
+        let selection = &source.plan.selection;
         let first = source.first_topic;
         let saved = mirror_start(plan, selection, first, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;

@@ -20,7 +20,6 @@ use super::provision::task::MirrorTask;
 use crate::commit::policy::Backoff;
 use crate::iggy_wire::decode::stream_totals;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::watcher::{StreamSummary, TopicWatcher, max_summary_bytes};
 use crate::shard::driver::link::SharedLink;
@@ -38,7 +37,7 @@ const START_DELAY: Duration = Duration::from_secs(3);
 const RETRY_UNSUITABLE: Duration = Duration::from_secs(600);
 /// Tells the shards the source's pace, which must precede its feeds.
 pub(super) fn announce_pace(control: &Control, source: &MirrorTask) {
-    tell_shards(control, source, &IdleEvent::Pace(source.options.idle_pace));
+    tell_shards(control, source, &IdleEvent::Pace(source.plan.idle_pace));
     divide_long_poll_places(control, source);
 }
 
@@ -82,13 +81,13 @@ pub(super) async fn run(control: &Control, source: &MirrorTask, upstream: &Share
     let mut pause = START_DELAY;
     loop {
         source.ending.wait(pause).await;
-        pause = source.options.idle_pace.interval();
+        pause = source.plan.idle_pace.interval();
         if source.ending.is_set() {
             return;
         } else if source.is_paused() || source.feed_count() == 0 {
             continue;
         }
-        pause = match upstream.call(&Call::Plain(Request::Ping)).await {
+        pause = match upstream.call(&Request::Ping).await {
             // Only Iggy 0.10 has sessions that need a logout. Its feeds use long polls instead.
             Ok(_) if upstream.needs_logout() => RETRY_UNSUITABLE,
             Ok(_) => {
@@ -120,7 +119,7 @@ struct WatchSession<'a> {
 
 impl<'a> WatchSession<'a> {
     fn new(control: &'a Control, source: &'a MirrorTask, link: &'a SharedLink) -> Self {
-        let watcher = RefCell::new(TopicWatcher::new(source.options.idle_pace));
+        let watcher = RefCell::new(TopicWatcher::new(source.plan.idle_pace));
         WatchSession {
             control,
             source,
@@ -159,7 +158,7 @@ impl<'a> WatchSession<'a> {
                 }
                 watcher.handle_timeout(self.now(), |topic| topics.contains(topic));
                 while let Some(request) = watcher.pop_request() {
-                    let call = Call::Plain(request.to_request());
+                    let call = request.to_request();
                     let at = self.control.clock.now();
                     in_flight
                         .push(async move { (request, at, self.hedged_link.call(&call).await) });
@@ -177,7 +176,7 @@ impl<'a> WatchSession<'a> {
                 ended = first;
             }
             while let Some((request, asked_at, answer)) = ended {
-                let reply = match answer.map(Answer::into_reply) {
+                let reply = match answer {
                     Ok(reply) => Ok(reply),
                     Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure.into()),
                     Err(_) => return,
@@ -215,7 +214,7 @@ impl<'a> WatchSession<'a> {
         if !changes.is_empty() {
             tell_shards(self.control, self.source, &IdleEvent::Changed(changes.into()));
         }
-        let pause = self.source.options.idle_pace.watch_pause();
+        let pause = self.source.plan.idle_pace.watch_pause();
         if self.reported.get().is_none_or(|at| now.since(at) >= pause)
             && let Some(seen_at) = watcher.seen_at()
             && let Some(node) = self.link.place()
@@ -241,7 +240,7 @@ impl<'a> WatchSession<'a> {
             }
             let asked = self.control.clock.now();
             let asked_at = asked.mono;
-            due_at = asked_at + self.source.options.idle_pace.interval();
+            due_at = asked_at + self.source.plan.idle_pace.interval();
             if !self.watcher.borrow().wants_summary() {
                 continue;
             }

@@ -14,7 +14,7 @@ use super::member::SaveId;
 use super::record::{Record, of_entry};
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::{Key, Unit, View};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::Stop;
 use crate::statefile::{FeedState, StateFile};
@@ -216,10 +216,10 @@ impl Assignments {
             }
             assignment.is_unwritten = false;
             let revision = assignment.written_at.max(view.record_revision(&unit));
-            if !UnitSabotage::WriteWithoutOwner.is_on() {
+            if !Sabotage::WriteWithoutOwner.is_on() {
                 txn.conditions.push((Key::Owner(unit.clone()), assignment.claimed_at));
             }
-            if !UnitSabotage::WriteWithoutRevision.is_on() {
+            if !Sabotage::WriteWithoutRevision.is_on() {
                 txn.conditions.push((Key::State(unit.clone()), revision));
             }
             txn.writes.extend(value.map(|value| Write::Put(Key::State(unit.clone()), value, None)));

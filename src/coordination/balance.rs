@@ -15,7 +15,7 @@ use super::retirement::TopicMarks;
 use super::store::LeaseId;
 use super::{Eligibility, Unit, View};
 use crate::batch::SourceKey;
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 
 /// What one member has to do.
 #[derive(Debug, Default, PartialEq)]
@@ -78,7 +78,7 @@ pub(super) fn moves<'a>(
             pool.own.extend((owner == Some(me)).then_some(unit));
         }
         // Another configuration runs, or a member that has withdrawn the source still has units.
-        if has_rival && !UnitSabotage::ClaimBesideRival.is_on() {
+        if has_rival && !Sabotage::ClaimBesideRival.is_on() {
             for (pool, first_free) in pair.iter_mut().zip(first_free) {
                 pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
             }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::store::{LeaseId, Reply, Request};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// The pause after a failed request.
@@ -85,7 +85,7 @@ impl LeaseSession {
         self.handle_timeout(now);
         let Some(sent_at) = self.sent_at.take() else { return };
         let mut until = sent_at + (self.ttl - self.ttl / 10);
-        if UnitSabotage::LeaseWithoutMargin.is_on() {
+        if Sabotage::LeaseWithoutMargin.is_on() {
             until = sent_at + self.ttl;
         }
         let renew_at = sent_at + self.ttl / RENEWALS;

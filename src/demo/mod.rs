@@ -33,8 +33,7 @@ use crate::bench::error::BenchError;
 use crate::bench::process::Process;
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{joined, progress};
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::cli::{Exit, report};
 use crate::loopback::{Control, Fault, Scope, ServerVersion, Times};
 
 /// The limit on all waits together, for up to three million messages.
@@ -118,11 +117,6 @@ enum DemoCommand {
     Failover(failover::FailoverArgs),
     /// Mirror the same events over a slow link without and with a gateway, and print both rates
     Link(link::LinkArgs),
-}
-
-/// Runs the demonstration; [`Exit::Ok`] only if nothing was lost, duplicated or reordered.
-pub fn run(args: &DemoArgs) -> Exit {
-    run_between(args, ServerVersions::default())
 }
 
 fn run_between(args: &DemoArgs, versions: ServerVersions) -> Exit {

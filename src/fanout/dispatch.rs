@@ -193,7 +193,7 @@ impl Writer {
     /// The next batch to send, filled from the queue within `most`. `Err` holds the upstream offset
     /// of a message that exceeds the frame limit.
     pub fn next(&mut self, now: Millis, most: SendLimits) -> Result<Option<Relay>, u64> {
-        let is_busy = self.in_flight.is_some() && !sabotage::is(Sabotage::WindowOfTwo);
+        let is_busy = self.in_flight.is_some() && !Sabotage::WindowOfTwo.is_on();
         if is_busy || now < self.next_send_at {
             return Ok(None);
         }

@@ -13,7 +13,9 @@ use super::rules::lossy_name;
 use super::transform::{TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use super::writer::{PayloadDefect, SourceMessage};
 use crate::batch::TopicName;
-use crate::config::{DeliveryPlan, Expectation, PartitionBy, RoutingPlan, Transform};
+use crate::config::{
+    DeliveryPlan, Expectation, OnMissingDestination, PartitionBy, RoutingPlan, Transform,
+};
 
 /// The reason of the verdict for a message that a rule drops.
 const DROPPED_BY_RULE: &str = "rule";
@@ -227,7 +229,9 @@ fn verdict(
         }
         Routed::Destination(..) => ("send", None),
         Routed::Held(_, _, reason) => ("hold", Some(reason.as_str())),
-        Routed::Unmatched(_) if plan.dead_letters_unmatched => {
+        Routed::Unmatched(_)
+            if plan.routing.on_missing_destination == OnMissingDestination::DeadLetter =>
+        {
             ("dead_letter", Some("no_destination"))
         }
         Routed::Unmatched(_) => ("hold", Some("no_destination")),

@@ -40,7 +40,7 @@ impl Failure {
         match self {
             Failure::Refused(code) => !ServerError { code: *code }.is_passing(),
             Failure::TimedOut | Failure::Malformed(_) => true,
-            Failure::Lost => sabotage::is(Sabotage::BreakerCountsDisconnects),
+            Failure::Lost => Sabotage::BreakerCountsDisconnects.is_on(),
         }
     }
 

@@ -337,8 +337,8 @@ impl Router {
                 self.counters.unmatched_drop += 1;
                 return Routed::Dropped(None);
             }
-            (Target::Fixed(Place::Missing), ..) => {
-                if let Some(dest) = self.dead_letter.filter(|_| self.plan.dead_letters_unmatched) {
+            (Target::Fixed(Place::Missing), policy, _) => {
+                if let (OnMissingDestination::DeadLetter, Some(dest)) = (policy, self.dead_letter) {
                     return Routed::Unmatched(dest);
                 }
                 self.counters.unmatched_error += 1;

@@ -1,8 +1,8 @@
 //! The fuzz target for the replies of Iggy 0.8. The first byte of an input chooses the request, and
 //! the rest is the reply's body.
 
+use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::frame::{HEADER_LEN, ReplyHeader};
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::v08::samples::{OldMessage, poll, poll_reply, poll_since, topic_row};
 use crate::iggy_wire::v08::{Translated, login, samples};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, Verify};
@@ -10,7 +10,7 @@ use crate::iggy_wire::{PollFrom, Polled, Reply, Request, Verify};
 const REPLY_LIMIT: u32 = 2_000;
 const POLL_COUNT: u32 = 20;
 
-fn calls() -> [Call; 8] {
+fn calls() -> [Request; 8] {
     [
         poll(PollFrom::Offset(5), POLL_COUNT),
         poll_since(1_000, POLL_COUNT),
@@ -18,8 +18,8 @@ fn calls() -> [Call; 8] {
         Request::Topic { stream: "s".into(), topic: "t".into() }.into(),
         Request::Stream { stream: "s".into() }.into(),
         Request::Streams.into(),
-        Call::Users,
-        Call::Grants { user: "u".into() },
+        Request::Users,
+        Request::Grants { user: "u".into() },
     ]
 }
 
@@ -37,8 +37,8 @@ pub(super) fn replies(data: &[u8]) -> bool {
     }
     let Ok((header, translated)) = translated else { return false };
     let Translated::Reply { status, body } = translated else { panic!("a third request") };
-    match call.expected().decode(None, &ReplyHeader { status, ..header }, body) {
-        Ok(Ok(Answer::Plain(Reply::Polled(polled)))) => check_poll(&polled),
+    match Expect::of(&call).decode(None, &ReplyHeader { status, ..header }, body) {
+        Ok(Ok(Reply::Polled(polled))) => check_poll(&polled),
         decoded => decoded.is_ok(),
     }
 }

@@ -1,13 +1,18 @@
 //! Defines Iggy's requests and replies as Rust values. Every request identifies streams and topics
 //! by name, because the server reuses a numeric id immediately after a delete.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::decode::StreamTotals;
 use super::error::WireError;
+use super::grants::Grants;
+use super::management::{Consumer, GroupInfo};
 use super::record::Relay;
+use super::users::{Ids, UserInfo};
 use crate::time::UnixMicros;
 
 /// The segment size of a topic that does not report one.
@@ -44,6 +49,7 @@ pub struct TopicOption {
 
 /// One request. Every variant has exactly one kind of [`Reply`].
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the fields have the names that Iggy gives them")]
 pub enum Request {
     /// Code 1 → [`Reply::Done`].
     Ping,
@@ -54,32 +60,16 @@ pub enum Request {
     /// Code 201 → [`Reply::Streams`].
     Streams,
     /// Code 200 → [`Reply::Stream`].
-    Stream {
-        /// Stream name.
-        stream: Arc<str>,
-    },
+    Stream { stream: Arc<str> },
     /// Code 301 → [`Reply::Topics`].
-    Topics {
-        /// Stream name.
-        stream: Arc<str>,
-    },
+    Topics { stream: Arc<str> },
     /// Code 300 → [`Reply::Topic`].
-    Topic {
-        /// Stream name.
-        stream: Arc<str>,
-        /// Topic name.
-        topic: Arc<str>,
-    },
+    Topic { stream: Arc<str>, topic: Arc<str> },
     /// Operation 128 → [`Reply::Done`]; "exists" (1012) is a server error for the caller to handle.
-    CreateStream {
-        /// Stream name.
-        stream: Arc<str>,
-    },
+    CreateStream { stream: Arc<str> },
     /// Operation 132 → [`Reply::Topic`]; "exists" is 2013.
     CreateTopic {
-        /// Stream name.
         stream: Arc<str>,
-        /// Topic name.
         topic: Arc<str>,
         /// Number of partitions, 1 to 1000.
         partitions: u32,
@@ -88,18 +78,14 @@ pub enum Request {
     },
     /// Operation 136 → [`Reply::Done`]. The server **adds** `add` partitions.
     CreatePartitions {
-        /// Stream name.
         stream: Arc<str>,
-        /// Topic name.
         topic: Arc<str>,
         /// How many to add, 1 to 1000.
         add: u32,
     },
     /// Code 100 → [`Reply::Polled`]. Never with a group, never with auto-commit.
     Poll {
-        /// Stream name.
         stream: Arc<str>,
-        /// Topic name.
         topic: Arc<str>,
         /// Partition, 0-based.
         partition: u32,
@@ -108,20 +94,21 @@ pub enum Request {
         /// How many messages at most; the server has no byte limit.
         count: u32,
     },
+    /// → [`Reply::Offset`]: the first message that was appended at or after `time`.
+    FirstSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros },
+    /// → [`Reply::Polled`]: up to `count` messages, from the first that was appended at or after
+    /// `time`.
+    PollSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros, count: u32 },
     /// Code 103 → [`Reply::Primary`]; a server that does not know the code answers 3.
     Primary {
-        /// Stream name.
         stream: Arc<str>,
-        /// Topic name.
         topic: Arc<str>,
         /// Partition, 0-based.
         partition: u32,
     },
     /// Operation 160 → [`Reply::Sent`].
     Send {
-        /// Stream name.
         stream: Arc<str>,
-        /// Topic name.
         topic: Arc<str>,
         /// Partition or balanced.
         to: SendTo,
@@ -130,6 +117,51 @@ pub enum Request {
     },
     /// Operation 3 → [`Reply::Done`].
     Logout,
+
+    // The remaining requests manage a cluster. One that names no reply gets `Reply::Done`.
+    /// → [`Reply::Groups`]. A missing topic has no groups, or is refused as not found.
+    Groups { stream: Arc<str>, topic: Arc<str> },
+    /// "Exists" is 5004.
+    CreateGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
+    /// Removes the group's offsets too.
+    DeleteGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
+    /// The membership lasts as long as the session.
+    JoinGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
+    /// "Not a member" is 5006.
+    LeaveGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
+    /// → [`Reply::Offset`]: the last message that the consumer has processed. Needs no membership.
+    Offset { stream: Arc<str>, topic: Arc<str>, consumer: Consumer, partition: u32 },
+    /// In a group, only the member that owns the partition may store, and only the offset of a
+    /// message that has been appended (4100). `None` deletes the offset.
+    StoreOffset {
+        stream: Arc<str>,
+        topic: Arc<str>,
+        consumer: Consumer,
+        partition: u32,
+        offset: Option<u64>,
+    },
+    /// Changes these options and no others.
+    UpdateTopic { stream: Arc<str>, topic: Arc<str>, options: Vec<TopicOption> },
+    /// → [`Reply::Ids`].
+    StreamIds,
+    /// → [`Reply::StreamTotals`].
+    StreamTotals,
+    /// → [`Reply::Ids`].
+    TopicIds { stream: Arc<str> },
+    /// → [`Reply::Users`].
+    Users,
+    /// → [`Reply::UserId`]: the user of this session.
+    OwnUser,
+    /// → [`Reply::Grants`]. A missing user has none.
+    Grants { user: Arc<str> },
+    /// Replaces all permissions of the user.
+    SetGrants { user: Arc<str>, grants: Grants },
+    /// Only a benchmark deletes a stream, and only one that it has created.
+    DeleteStream { stream: Arc<str> },
+    /// Only a benchmark and `tidegate prune` delete a topic.
+    DeleteTopic { stream: Arc<str>, topic: Arc<str> },
+    /// → [`Reply::QueryBody`]: the statistics of the node.
+    Stats,
 }
 
 /// The answer to a [`Request`] the server accepted.
@@ -160,6 +192,22 @@ pub enum Reply {
         /// Offset the server gave to the first message.
         base_offset: Option<u64>,
     },
+    /// The consumer groups of a topic.
+    Groups(Vec<GroupInfo>),
+    /// An offset, if there is one.
+    Offset(Option<u64>),
+    /// The numeric ids of streams or topics.
+    Ids(Ids),
+    /// The size of each stream, by name.
+    StreamTotals(BTreeMap<Arc<str>, StreamTotals>),
+    /// All users.
+    Users(Vec<UserInfo>),
+    /// The id of a user.
+    UserId(u32),
+    /// The permissions of a user.
+    Grants(Grants),
+    /// A body that the caller decodes itself.
+    QueryBody(Bytes),
 }
 
 /// Reply to a poll.

@@ -28,13 +28,21 @@ use super::command::{
     Node, OptionInfo, PartitionInfo, Polled, Reply, Request, SendTo, StreamInfo, TopicInfo,
     TopicOption,
 };
+use super::dialect::Dialect;
 use super::error::{ServerError, WireError};
 use super::frame::{
     OP_CREATE_PARTITIONS, OP_CREATE_STREAM, OP_CREATE_TOPIC, OP_LOGOUT, OP_NON_REPLICATED,
     OP_PARTITIONS_CREATED, OP_SEND, OP_TOPIC_CREATED, ReplyHeader,
 };
 use super::layout::{Reader, wide};
+use super::management::{
+    self, OP_CREATE_GROUP, OP_DELETE_GROUP, OP_DELETE_OFFSET, OP_DELETE_STREAM, OP_DELETE_TOPIC,
+    OP_JOIN_GROUP, OP_LEAVE_GROUP, OP_SET_GRANTS, OP_STORE_OFFSET, OP_TOPIC_UPDATED,
+    OP_UPDATE_RESOURCE, OP_UPDATE_TOPIC,
+};
 use super::options::value_text;
+use super::users;
+use super::v010::{self, Context};
 
 /// What the reply to a request must look like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +78,28 @@ pub enum Expect {
     },
     /// The reply to a logout, which has an empty body.
     LoggedOut,
+    /// Only the result codes of the managing operation with this byte.
+    Done(u8),
+    /// The list of a topic's consumer groups.
+    Groups,
+    /// A consumer's offset, or an empty body if it has none.
+    StoredOffset,
+    /// The records of a poll, of which only the first offset counts.
+    FirstOffset,
+    /// The list of all streams, of which only the ids count.
+    StreamIds,
+    /// The list of all streams, with their sizes.
+    StreamTotals,
+    /// The list of a stream's topics, of which only the ids count.
+    TopicIds,
+    /// The list of all users.
+    Users,
+    /// The user of the session.
+    OwnUser,
+    /// One user with the permissions, or an empty body if there is no such user.
+    Grants,
+    /// The statistics of the node.
+    Stats,
 }
 
 /// What a login reply says.
@@ -82,6 +112,20 @@ pub struct Login {
 }
 
 impl Expect {
+    /// The replies to the requests that manage a cluster, for the fuzzer.
+    pub(super) const MANAGED: [Expect; 10] = [
+        Expect::Done(OP_STORE_OFFSET),
+        Expect::Groups,
+        Expect::StoredOffset,
+        Expect::FirstOffset,
+        Expect::StreamIds,
+        Expect::StreamTotals,
+        Expect::TopicIds,
+        Expect::Users,
+        Expect::OwnUser,
+        Expect::Grants,
+    ];
+
     /// The reply that this request expects.
     pub fn of(request: &Request) -> Expect {
         match request {
@@ -100,30 +144,72 @@ impl Expect {
             Request::Send { to: SendTo::Partition(p), .. } => Expect::Sent { partition: Some(*p) },
             Request::Send { to: SendTo::Balanced, .. } => Expect::Sent { partition: None },
             Request::Logout => Expect::LoggedOut,
+            Request::Groups { .. } => Expect::Groups,
+            Request::CreateGroup { .. } => Expect::Done(OP_CREATE_GROUP),
+            Request::DeleteGroup { .. } => Expect::Done(OP_DELETE_GROUP),
+            Request::JoinGroup { .. } => Expect::Done(OP_JOIN_GROUP),
+            Request::LeaveGroup { .. } => Expect::Done(OP_LEAVE_GROUP),
+            Request::Offset { .. } => Expect::StoredOffset,
+            Request::StoreOffset { offset: None, .. } => Expect::Done(OP_DELETE_OFFSET),
+            Request::StoreOffset { .. } => Expect::Done(OP_STORE_OFFSET),
+            Request::UpdateTopic { .. } => Expect::Done(OP_UPDATE_TOPIC),
+            Request::FirstSince { .. } => Expect::FirstOffset,
+            Request::PollSince { .. } => Expect::Polled,
+            Request::StreamIds => Expect::StreamIds,
+            Request::StreamTotals => Expect::StreamTotals,
+            Request::TopicIds { .. } => Expect::TopicIds,
+            Request::Users => Expect::Users,
+            Request::OwnUser => Expect::OwnUser,
+            Request::Grants { .. } => Expect::Grants,
+            Request::SetGrants { .. } => Expect::Done(OP_SET_GRANTS),
+            Request::DeleteStream { .. } => Expect::Done(OP_DELETE_STREAM),
+            Request::DeleteTopic { .. } => Expect::Done(OP_DELETE_TOPIC),
+            Request::Stats => Expect::Stats,
+        }
+    }
+
+    /// The operation byte of the request.
+    pub(super) fn operation(self) -> u8 {
+        match self {
+            Expect::StreamCreated => OP_CREATE_STREAM,
+            Expect::TopicCreated => OP_CREATE_TOPIC,
+            Expect::PartitionsCreated => OP_CREATE_PARTITIONS,
+            Expect::Sent { .. } => OP_SEND,
+            Expect::LoggedOut => OP_LOGOUT,
+            Expect::Done(operation) => operation,
+            _ => OP_NON_REPLICATED,
         }
     }
 
     /// Whether a reply with this operation byte can be the answer. Some operations come back as
     /// the internal form that was committed, or unchanged when refused before that.
     pub fn answers(self, operation: u8) -> bool {
-        match self {
-            Expect::StreamCreated => operation == OP_CREATE_STREAM,
-            Expect::TopicCreated => matches!(operation, OP_CREATE_TOPIC | OP_TOPIC_CREATED),
-            Expect::PartitionsCreated => {
-                matches!(operation, OP_CREATE_PARTITIONS | OP_PARTITIONS_CREATED)
-            }
-            Expect::Sent { .. } => operation == OP_SEND,
-            Expect::LoggedOut => operation == OP_LOGOUT,
-            Expect::Ping
-            | Expect::Cluster
-            | Expect::Options
-            | Expect::Streams
-            | Expect::Stream
-            | Expect::Topics
-            | Expect::Topic
-            | Expect::Polled
-            | Expect::Primary => operation == OP_NON_REPLICATED,
+        match (self, operation) {
+            (Expect::TopicCreated, OP_TOPIC_CREATED)
+            | (Expect::PartitionsCreated, OP_PARTITIONS_CREATED)
+            | (Expect::Done(OP_UPDATE_TOPIC), OP_UPDATE_RESOURCE | OP_TOPIC_UPDATED) => true,
+            _ => operation == self.operation(),
         }
+    }
+
+    /// Decodes a reply. `context` is that of the request on 0.10, and `None` on 0.9.
+    pub(crate) fn decode(
+        self,
+        context: Option<Context>,
+        header: &ReplyHeader,
+        body: Bytes,
+    ) -> Result<Result<Reply, ServerError>, WireError> {
+        match context {
+            Some(context) => v010::decode(self, context, header, body),
+            None => decode(self, header, body),
+        }
+    }
+
+    pub(super) fn reply_to_poll(self, polled: Polled) -> Result<Reply, WireError> {
+        Ok(match self {
+            Expect::FirstOffset => Reply::Offset(management::first_offset(&polled)?),
+            _ => Reply::Polled(polled),
+        })
     }
 
     /// The request in words, for errors.
@@ -132,9 +218,9 @@ impl Expect {
             Expect::Ping => "ping",
             Expect::Cluster => "cluster metadata",
             Expect::Options => "topic options",
-            Expect::Streams => "streams",
+            Expect::Streams | Expect::StreamIds | Expect::StreamTotals => "streams",
             Expect::Stream => "stream",
-            Expect::Topics => "topics",
+            Expect::Topics | Expect::TopicIds => "topics",
             Expect::Topic => "topic",
             Expect::StreamCreated => "create stream",
             Expect::TopicCreated => "create topic",
@@ -143,6 +229,19 @@ impl Expect {
             Expect::Primary => "partition primary",
             Expect::Sent { .. } => "send",
             Expect::LoggedOut => "logout",
+            Expect::Done(OP_UPDATE_TOPIC) => "update topic",
+            Expect::Done(OP_STORE_OFFSET | OP_DELETE_OFFSET) => "store consumer offset",
+            Expect::Done(OP_SET_GRANTS) => "update permissions",
+            Expect::Done(OP_DELETE_STREAM) => "delete stream",
+            Expect::Done(OP_DELETE_TOPIC) => "delete topic",
+            Expect::Done(_) => "change consumer group",
+            Expect::Groups => "consumer groups",
+            Expect::StoredOffset => "consumer offset",
+            Expect::FirstOffset => "poll by time",
+
+            Expect::Users => "users",
+            Expect::Stats => "statistics",
+            Expect::OwnUser | Expect::Grants => "user",
         }
     }
 }
@@ -154,14 +253,24 @@ pub fn decode(
     header: &ReplyHeader,
     body: Bytes,
 ) -> Result<Result<Reply, ServerError>, WireError> {
-    let body = match outcome(header, body)? {
-        Ok(body) => body,
-        Err(refused) => return Ok(Err(refused)),
-    };
-    Ok(Ok(match expect {
-        Expect::Ping | Expect::StreamCreated | Expect::PartitionsCreated | Expect::LoggedOut => {
-            Reply::Done
-        }
+    match outcome(header, body)? {
+        Ok(payload) => decode_payload(expect, Dialect::V09, payload).map(Ok),
+        Err(refused) => Ok(Err(refused)),
+    }
+}
+
+/// Decodes what follows the result codes. `v010::decode` takes the other replies of its dialect.
+pub(super) fn decode_payload(
+    expect: Expect,
+    dialect: Dialect,
+    body: Bytes,
+) -> Result<Reply, WireError> {
+    Ok(match expect {
+        Expect::Ping
+        | Expect::StreamCreated
+        | Expect::PartitionsCreated
+        | Expect::LoggedOut
+        | Expect::Done(_) => Reply::Done,
         Expect::Cluster => Reply::Cluster(cluster(&body)?),
         Expect::Options => Reply::Options(options(&body)?),
         Expect::Streams => Reply::Streams(streams(&body)?),
@@ -174,23 +283,32 @@ pub fn decode(
         Expect::Topics => Reply::Topics(topics(&body)?),
         Expect::Topic if body.is_empty() => Reply::Topic(None),
         Expect::Topic | Expect::TopicCreated => Reply::Topic(Some(topic(&body)?)),
-        Expect::Polled => Reply::Polled(polled(body)?),
+        Expect::Polled | Expect::FirstOffset => expect.reply_to_poll(polled(body)?)?,
         Expect::Primary => Reply::Primary(primary(&body)?),
         Expect::Sent { partition } => Reply::Sent { base_offset: sent(&body, partition)? },
-    }))
+        Expect::Groups => management::groups(dialect, &body)?,
+        Expect::StoredOffset => management::stored_offset(&body)?,
+        Expect::StreamIds => Reply::Ids(users::stream_ids(dialect, &body)?),
+        Expect::StreamTotals => management::stream_totals(dialect, &body)?,
+        Expect::TopicIds => Reply::Ids(users::topic_ids(dialect, &body)?),
+        Expect::Users => Reply::Users(users::users(dialect, &body)?),
+        Expect::OwnUser => Reply::UserId(users::own_id(&body)?),
+        Expect::Grants => Reply::Grants(users::grants(&body)?),
+        Expect::Stats => Reply::QueryBody(body),
+    })
 }
 
 /// For the fuzzer: takes `body` for each reply of server 0.10 and for each reply about groups, and
 /// returns the records in it.
 #[doc(hidden)]
 pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Bytes) -> Vec<Polled> {
-    use super::v010::{self, reply};
+    use super::v010::reply;
     let _ = (reply::bound(body), reply::route(body), super::grants::Grants::decode(body));
     for expect in expectations {
-        let _ = v010::decode(*expect, v010::Context::default(), header, body.clone());
+        let _ = v010::decode(*expect, Context::default(), header, body.clone());
     }
-    for expected in super::management::Expected::MANAGED {
-        let _ = [None, Some(v010::Context::default())]
+    for expected in Expect::MANAGED {
+        let _ = [None, Some(Context::default())]
             .map(|context| expected.decode(context, header, body.clone()));
     }
     let sections = reply::sections(body).into_iter().flatten().map(|section| section.polled);
@@ -337,7 +455,8 @@ fn streams(body: &[u8]) -> Result<Vec<StreamInfo>, WireError> {
 
 /// The counters of a stream, which [`StreamInfo`] has no place for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StreamTotals {
+#[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
+pub struct StreamTotals {
     pub created_at: u64,
     pub topics: u32,
     pub messages: u64,

@@ -16,24 +16,28 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use iggy_binary_protocol::codes;
 use iggy_binary_protocol::requests::{partitions, streams, system, topics, users};
 use iggy_binary_protocol::{
     ClientVersionInfo, IGGY_PROTOCOL_VERSION, WireEncode, WireIdentifier, WireName, WireOptions,
+    WirePollingStrategy, codes,
 };
 use twox_hash::XxHash3_64;
 
 use super::blob::BATCH_HEADER_LEN;
 use super::build::encode_typed;
 use super::command::{PollFrom, Request, SendTo, TopicOption};
+use super::decode::Expect;
+use super::dialect::Dialect;
 use super::error::WireError;
 use super::frame::{
     HEADER_LEN, MAX_REQUEST, OP_CREATE_PARTITIONS, OP_CREATE_STREAM, OP_CREATE_TOPIC, OP_LOGOUT,
     OP_NON_REPLICATED, OP_REGISTER, OP_SEND, RequestHeader,
 };
 use super::layout::{bad_length, put_consumer, put_name};
+use super::management;
 use super::record::{Relay, encode_header};
 use crate::secret::{Secret, wiped};
+use crate::time::UnixMicros;
 
 /// The consumer id that every poll request carries. The server never stores an offset under it,
 /// because our polls say where to start and never auto-commit. Another consumer may therefore use
@@ -119,12 +123,15 @@ impl Outgoing {
 
 /// Encodes `request` for server 0.9.
 pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireError> {
-    encode_request_body(request)?.finish_with_body_checksum(envelope)
+    encode_request_body(request, Dialect::V09)?.finish_with_body_checksum(envelope)
 }
 
 /// Encodes the body of `request`, and leaves the header empty because it differs between the server
 /// versions.
-pub(super) fn encode_request_body(request: &Request) -> Result<UnfinishedRequest, WireError> {
+pub(super) fn encode_request_body(
+    request: &Request,
+    dialect: Dialect,
+) -> Result<UnfinishedRequest, WireError> {
     let mut tail = None;
     let mut more = Vec::new();
     let (operation, head) = match request {
@@ -176,6 +183,12 @@ pub(super) fn encode_request_body(request: &Request) -> Result<UnfinishedRequest
         Request::Poll { stream, topic, partition, from, count } => {
             (OP_NON_REPLICATED, encode_poll(stream, topic, *partition, *from, *count, false)?)
         }
+        Request::FirstSince { stream, topic, partition, time } => {
+            (OP_NON_REPLICATED, encode_poll_since(stream, topic, *partition, *time, 1)?)
+        }
+        Request::PollSince { stream, topic, partition, time, count } => {
+            (OP_NON_REPLICATED, encode_poll_since(stream, topic, *partition, *time, *count)?)
+        }
         Request::Primary { stream, topic, partition } => {
             (OP_NON_REPLICATED, encode_poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
         }
@@ -185,6 +198,7 @@ pub(super) fn encode_request_body(request: &Request) -> Result<UnfinishedRequest
             (OP_SEND, encode_send_head(stream, topic, *to, record)?)
         }
         Request::Logout => (OP_LOGOUT, buffer_with_blank_header(0)),
+        _ => return management::encode_body(request, dialect),
     };
     Ok(UnfinishedRequest {
         operation_code: operation,
@@ -231,9 +245,16 @@ pub fn send_frame_len(stream: &str, topic: &str, to: SendTo, record_len: usize) 
         .fold(0, usize::saturating_add)
 }
 
+impl Request {
+    /// Whether the server answers without replicating anything.
+    pub fn is_read(&self) -> bool {
+        Expect::of(self).operation() == OP_NON_REPLICATED
+    }
+}
+
 /// The command code in the header of a read. It is 0 for a write, which the header's operation byte
 /// identifies.
-pub(crate) fn command_code(request: &Request) -> u32 {
+fn command_code(request: &Request) -> u32 {
     match request {
         Request::Ping => codes::PING_CODE,
         Request::ClusterMetadata => codes::GET_CLUSTER_METADATA_CODE,
@@ -242,14 +263,23 @@ pub(crate) fn command_code(request: &Request) -> u32 {
         Request::Stream { .. } => codes::GET_STREAM_CODE,
         Request::Topics { .. } => codes::GET_TOPICS_CODE,
         Request::Topic { .. } => codes::GET_TOPIC_CODE,
-        Request::Poll { .. } => codes::POLL_MESSAGES_CODE,
+        Request::Poll { .. } | Request::FirstSince { .. } | Request::PollSince { .. } => {
+            codes::POLL_MESSAGES_CODE
+        }
         Request::Primary { .. } => codes::GET_POLL_ROUTING_CODE,
-        Request::CreateStream { .. }
-        | Request::CreateTopic { .. }
-        | Request::CreatePartitions { .. }
-        | Request::Send { .. }
-        | Request::Logout => 0,
+        _ => 0,
     }
+}
+
+fn encode_poll_since(
+    stream: &str,
+    topic: &str,
+    partition: u32,
+    time: UnixMicros,
+    count: u32,
+) -> Result<BytesMut, WireError> {
+    let from = (WirePollingStrategy::timestamp(0).kind, time.0);
+    encode_poll_with_strategy(stream, topic, partition, from, count, false)
 }
 
 fn encode_poll(

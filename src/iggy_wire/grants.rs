@@ -65,7 +65,8 @@ pub(crate) const GLOBAL_FLAGS: [&str; 10] = [
 
 /// The grants of one user. They name streams and topics by numeric id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Grants(pub Option<WirePermissions>);
+#[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
+pub struct Grants(pub Option<WirePermissions>);
 
 impl Grants {
     /// Decodes the reply to [`Query::User`]. A user has one block of options in 0.9 and two in

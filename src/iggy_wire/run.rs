@@ -608,7 +608,7 @@ fn single_record_batch(
     let mut merge = MergedBatchBuilder::new(&header);
     match Frame::at(&frames, 0)?.offset_delta {
         0 => merge.append_unchanged(frames),
-        _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.append_unchanged(frames),
+        _ if Sabotage::HeadCutAsIs.is_on() => merge.append_unchanged(frames),
         _ => merge.append_renumbered(record, frames, index),
     }
     merge.finish_batch(header, record.first_offset)

@@ -74,7 +74,7 @@ pub enum Delivery {
     Reply {
         /// From [`Session::request`].
         number: u64,
-        /// Answer, or the server's refusal.
+        /// Reply, or the server's refusal.
         result: Result<Reply, ServerError>,
     },
     /// A reply to nothing that is outstanding: count it and drop it.
@@ -149,7 +149,7 @@ impl Session {
             let seen = self.outstanding.len().to_string();
             return Err(refused("requests without a reply", seen, "at most 1024 at once"));
         }
-        let is_read = super::encode::command_code(request) != 0;
+        let is_read = request.is_read();
         let number = if is_read { self.next_read } else { self.next_operation };
         let envelope = Envelope { client: self.client, session: self.session, number };
         let outgoing = encode(request, envelope)?;

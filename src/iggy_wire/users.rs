@@ -21,7 +21,8 @@ use super::layout::Reader;
 const ACTIVE: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UserInfo {
+#[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
+pub struct UserInfo {
     pub id: u32,
     pub name: String,
     /// An inactive user cannot log in.
@@ -36,7 +37,7 @@ impl UserInfo {
 }
 
 /// Streams or topics, each with its id.
-pub(crate) type Ids = Vec<(u32, String)>;
+pub type Ids = Vec<(u32, String)>;
 
 pub(super) fn users(dialect: Dialect, body: &[u8]) -> Result<Vec<UserInfo>, WireError> {
     let mut rest = Reader::new(body);

@@ -11,7 +11,7 @@
 use super::history::fingerprint;
 use crate::batch::Fingerprint;
 use crate::iggy_wire::Record;
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::UnixMicros;
 
 /// An anchor of up to this size is usually read again, because it is no larger than the headers of
@@ -55,18 +55,17 @@ impl Tie {
     pub fn is_missed(self, cursor: u64, first: Option<(u64, UnixMicros)>, end: u64) -> bool {
         match self {
             Tie::Time(_) => first.map_or(end, |(offset, _)| offset) != cursor,
-            Tie::Record(_) if UnitSabotage::RecordTieUnchecked.is_on() => false,
+            Tie::Record(_) if Sabotage::RecordTieUnchecked.is_on() => false,
             Tie::Record(appended_at) => first != Some((cursor, appended_at)),
             Tie::Overlap | Tie::Later => false,
         }
     }
 }
 
-/// Whether a reader can poll by time, and over which kind of path.
+/// Whether upstream is near, far, or far and idle. This decides how the next poll checks that the
+/// log is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TimePolls {
-    /// Its connection cannot send such a poll.
-    Never,
+pub(crate) enum PathKind {
     Nearby,
     Distant,
     /// No message is expected, so the anchor would be most of the traffic on a long path.
@@ -90,17 +89,17 @@ pub(crate) struct AnchorReply {
 
 impl AnchorReply {
     /// Whether the anchor's bytes cost more than the server's work for another tie.
-    fn is_overlap_costlier(&self, time_polls: TimePolls) -> bool {
+    fn is_overlap_costlier(&self, path_kind: PathKind) -> bool {
         let message_len = self.message_len as u64;
         let is_short_log =
             self.log_end < SHORT_LOG_MESSAGES && self.log_end * message_len < SHORT_LOG_BYTES;
-        let limit = match time_polls {
+        let limit = match path_kind {
             _ if self.next_offset < self.log_end => MAX_OVERLAP_BYTES,
-            TimePolls::Distant | TimePolls::DistantIdle if is_short_log => return true,
+            PathKind::Distant | PathKind::DistantIdle if is_short_log => return true,
             _ if is_short_log => MAX_OVERLAP_BYTES,
-            TimePolls::DistantIdle => MAX_OVERLAP_BYTES,
-            TimePolls::Distant => MAX_DISTANT_OVERLAP_BYTES,
-            TimePolls::Nearby | TimePolls::Never => MAX_NEARBY_OVERLAP_BYTES,
+            PathKind::DistantIdle => MAX_OVERLAP_BYTES,
+            PathKind::Distant => MAX_DISTANT_OVERLAP_BYTES,
+            PathKind::Nearby => MAX_NEARBY_OVERLAP_BYTES,
         };
         self.message_len > limit && message_len > self.reply_bytes / REPLY_BYTES_PER_OVERLAP_BYTE
     }
@@ -125,26 +124,25 @@ pub(crate) struct Anchor {
 
 impl Anchor {
     /// The tie for the next poll of a reader whose anchor is the message before `cursor`.
-    pub fn choose_tie(&self, cursor: u64, time_polls: TimePolls) -> Tie {
+    pub fn choose_tie(&self, cursor: u64, path_kind: PathKind) -> Tie {
         let latest = self.latest.filter(|it| it.next_offset == cursor && !self.is_in_doubt);
         let Some(reply) = latest else { return Tie::Overlap };
         let is_at_log_end = cursor >= reply.log_end;
-        let avoids_overlap = reply.is_overlap_costlier(time_polls);
+        let avoids_overlap = reply.is_overlap_costlier(path_kind);
         // A reply that the server has cut short does not show whether its last record is whole.
         let likely_ends_record = is_at_log_end || reply.record_len == self.whole_record_len.max(1);
         // If the anchor alone fills a reply, an overlap makes no progress. The reader then tries
         // the likelier of the two other ties, then the second one, and then a later check.
-        let (ends_record, fallback) = match (self.fills_reply, self.misses) {
-            (true, 0) => (likely_ends_record, Tie::Later),
-            (true, 1) => (!likely_ends_record, Tie::Later),
+        let ends_record = match (self.fills_reply, self.misses) {
+            (true, 0) => likely_ends_record,
+            (true, 1) => !likely_ends_record,
             (true, _) => return Tie::Later,
-            _ if avoids_overlap && self.overlaps_left == 0 => (likely_ends_record, Tie::Overlap),
+            _ if avoids_overlap && self.overlaps_left == 0 => likely_ends_record,
             _ => return Tie::Overlap,
         };
-        match (ends_record, time_polls) {
-            (false, _) => Tie::Record(reply.appended_at),
-            (true, TimePolls::Never) => fallback,
-            (true, _) => Tie::Time(UnixMicros(reply.appended_at.0.saturating_add(1))),
+        match ends_record {
+            false => Tie::Record(reply.appended_at),
+            true => Tie::Time(UnixMicros(reply.appended_at.0.saturating_add(1))),
         }
     }
 
@@ -212,7 +210,7 @@ mod tests {
         let inside = Tie::Record(APPENDED_AT);
         let ties = (3..=7).map(|cursor| {
             anchor.handle_reply(reply(cursor), false);
-            anchor.choose_tie(cursor, TimePolls::Nearby)
+            anchor.choose_tie(cursor, PathKind::Nearby)
         });
         assert_eq!(ties.skip(1).collect::<Vec<_>>(), [inside, inside, BY_TIME, inside]);
     }
@@ -221,9 +219,9 @@ mod tests {
     fn an_anchor_that_fills_its_reply_tries_both_ties_before_it_relies_on_a_lookup() {
         let mut anchor = Anchor::default();
         for expected in [BY_TIME, Tie::Record(APPENDED_AT), Tie::Later] {
-            assert_eq!(anchor.choose_tie(1, TimePolls::Nearby), Tie::Overlap);
+            assert_eq!(anchor.choose_tie(1, PathKind::Nearby), Tie::Overlap);
             anchor.handle_reply(reply(1), true);
-            assert_eq!(anchor.choose_tie(1, TimePolls::Nearby), expected);
+            assert_eq!(anchor.choose_tie(1, PathKind::Nearby), expected);
             anchor.handle_miss();
         }
     }
@@ -231,12 +229,12 @@ mod tests {
     #[test]
     fn the_end_of_a_long_log_is_polled_by_time_only_if_the_anchor_outweighs_a_read_from_disk() {
         for (message_len, path, expected) in [
-            (1_000, TimePolls::Nearby, Tie::Overlap),
-            (1_000, TimePolls::Distant, Tie::Overlap),
-            (1_000, TimePolls::DistantIdle, BY_TIME),
-            (20_000, TimePolls::Nearby, Tie::Overlap),
-            (20_000, TimePolls::Distant, BY_TIME),
-            (100_000, TimePolls::Nearby, BY_TIME),
+            (1_000, PathKind::Nearby, Tie::Overlap),
+            (1_000, PathKind::Distant, Tie::Overlap),
+            (1_000, PathKind::DistantIdle, BY_TIME),
+            (20_000, PathKind::Nearby, Tie::Overlap),
+            (20_000, PathKind::Distant, BY_TIME),
+            (100_000, PathKind::Nearby, BY_TIME),
         ] {
             let mut anchor = Anchor::default();
             anchor.handle_reply(AnchorReply { log_end: 5000, message_len, ..reply(5000) }, false);
@@ -250,7 +248,7 @@ mod tests {
         anchor.handle_miss();
         let first_other = (1..100).find(|cursor| {
             anchor.handle_reply(reply(*cursor), false);
-            anchor.choose_tie(*cursor, TimePolls::Nearby) != Tie::Overlap
+            anchor.choose_tie(*cursor, PathKind::Nearby) != Tie::Overlap
         });
         assert_eq!(first_other, Some(OVERLAPS_AFTER_MISS.into()));
     }

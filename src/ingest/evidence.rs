@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::batch::TopicName;
 use crate::config::selection::{NamePattern, Selection};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// The topics by which the nodes of a cluster are compared.
@@ -133,7 +133,7 @@ impl Evidence {
     }
 
     fn date(&self, name: &TopicName, seen_at: Millis) -> Option<Millis> {
-        if matches!(self, Evidence::OneNode) || UnitSabotage::OneNodeDatesEnd.is_on() {
+        if matches!(self, Evidence::OneNode) || Sabotage::OneNodeDatesEnd.is_on() {
             return Some(seen_at);
         }
         let majority = self.majority().filter(|majority| majority.scope.contains(name))?;
@@ -151,7 +151,7 @@ impl Evidence {
         let is_absent = self.date_absence(name, partition, since).is_some();
         matches!(self, Evidence::OneNode)
             || (is_absent && self.is_settled(since, grace))
-            || UnitSabotage::MinorityConfirmsDeletion.is_on()
+            || Sabotage::MinorityConfirmsDeletion.is_on()
     }
 
     /// The majority's topic, if it can confirm a loss that one node has shown `since` that time.

@@ -26,14 +26,14 @@ pub use self::outcome::Outcome;
 pub(crate) use self::read_ahead::ReadAheadReply;
 pub(crate) use self::request::DroppedReply;
 pub use self::request::PollRequest;
-use super::anchor::{Anchor, AnchorReply, Tie, TimePolls};
+use super::anchor::{Anchor, AnchorReply, PathKind, Tie};
 use super::history::{end_of_log_read, fingerprint};
 use super::poll_timer::PollTimer;
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, Run, Verify};
-use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage};
 use crate::statefile::witness::AppendTime;
 use crate::time::{Millis, UnixMicros};
 
@@ -528,7 +528,7 @@ impl Reader {
         self.asked(ask);
         self.poll_sent_at = now;
         match self.tie_in_flight {
-            Tie::Time(time) if !UnitSabotage::TimeTieByOffset.is_on() => Some(time),
+            Tie::Time(time) if !Sabotage::TimeTieByOffset.is_on() => Some(time),
             _ => None,
         }
     }
@@ -699,8 +699,8 @@ impl Reader {
 
     /// How the next poll is tied to the last message read.
     pub(crate) fn next_tie(&self) -> Tie {
-        let time_polls = self.timer.time_polls(self.pending_hints.is_some());
-        self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, time_polls))
+        let path_kind = self.timer.path_kind(self.pending_hints.is_some());
+        self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, path_kind))
     }
 
     /// Whether a reply or a watcher has reported messages beyond the cursor.
@@ -754,7 +754,7 @@ impl Reader {
             )));
         };
         let seen = run.first().map(|message| fingerprint(&message));
-        if seen != Some(expected) && !sabotage::is(Sabotage::ForkNotNoticed) {
+        if seen != Some(expected) && !Sabotage::ForkNotNoticed.is_on() {
             self.other_message = seen;
             return Err(Outcome::OtherHistory(format!(
                 "offset {asked} holds another message than the one read there: expected \

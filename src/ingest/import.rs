@@ -25,7 +25,7 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
         // The broker keeps the session, and the file at most a count.
         SourcePlan::Mqtt(_) => Ok(Some(super::mqtt::first_checkpoint())),
         SourcePlan::Poller(plan) => super::poller::import::import(plan, bytes).map(Some),
-        SourcePlan::PostgresCdc(..) => postgres_offsets(bytes).map(|_| None),
+        SourcePlan::PostgresCdc(_) => postgres_offsets(bytes).map(|_| None),
         SourcePlan::PostgresPoll(plan) => {
             super::postgres_poll::import::import(plan, bytes).map(Some)
         }

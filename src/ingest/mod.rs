@@ -50,7 +50,7 @@ pub(crate) fn open(
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::Mqtt(plan) => Box::new(mqtt::Mqtt::new(plan.clone(), saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
-        SourcePlan::PostgresCdc(plan, options) => {
+        SourcePlan::PostgresCdc(plan) => {
             let (saved, snapshots, guarded) = match saved {
                 None => (None, Default::default(), Vec::new()),
                 Some(Checkpoint::Slot(slot, snapshots, guarded)) => {
@@ -64,9 +64,9 @@ pub(crate) fn open(
             };
             let moves = RowMoves::of(&routed.delivery);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
-            source.use_envelope_and_prefixes(&routed.delivery, &options.message_prefixes);
-            source.use_slot_options(options, routed.delivery.changes.has_row_headers);
-            source.restore_snapshots(snapshots, options);
+            source.use_envelope_and_prefixes(&routed.delivery, &plan.message_prefixes);
+            source.use_slot_options(routed.delivery.changes.has_row_headers);
+            source.restore_snapshots(snapshots);
             source.use_column_rules(routed.delivery.columns.clone(), guarded);
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::anchor::TimePolls;
+use super::anchor::PathKind;
 use super::iggy::{IDLE_FIRST, IDLE_LONGEST};
 use crate::time::Millis;
 
@@ -41,11 +41,11 @@ impl PollTimer {
     }
 
     /// The circumstances of the next poll, by which its tie is chosen.
-    pub fn time_polls(&self, is_hinted: bool) -> TimePolls {
+    pub fn path_kind(&self, is_hinted: bool) -> PathKind {
         match self.long_round_trip {
-            None => TimePolls::Nearby,
-            Some(_) if self.is_idle() && !is_hinted => TimePolls::DistantIdle,
-            Some(_) => TimePolls::Distant,
+            None => PathKind::Nearby,
+            Some(_) if self.is_idle() && !is_hinted => PathKind::DistantIdle,
+            Some(_) => PathKind::Distant,
         }
     }
 

@@ -51,7 +51,7 @@ impl ResetRecord {
         use SourcePlan::{File, Poller, PostgresCdc, PostgresPoll, RoutedMirror};
         matches!(
             plan.source,
-            File(_) | Poller(_) | PostgresCdc(..) | PostgresPoll(_) | RoutedMirror(_)
+            File(_) | Poller(_) | PostgresCdc(_) | PostgresPoll(_) | RoutedMirror(_)
         )
     }
 

@@ -35,7 +35,7 @@ pub(crate) fn load_cluster(
     let key = choose_cluster(&config, name)?.key.clone();
     config.load_credentials_of(path, &key).map_err(CommandError::Config)?;
     let plan = choose_cluster(&config, Some(&key))?.clone();
-    config.access.retain(|other, _| *other == key);
+    config.clusters.retain(|other, _| *other == key);
     Ok((config, plan))
 }
 

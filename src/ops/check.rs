@@ -256,7 +256,7 @@ fn checkpoint_finding(plan: &RoutedPlan, files: &StateFiles) -> Option<Finding> 
 
 /// What a start would import, or why it would refuse to.
 fn import_findings(plan: &Config, files: &StateFiles) -> impl Iterator<Item = Finding> {
-    control::import::pending(plan, files).into_iter().map(|(source, import)| {
+    control::import::pending(plan, files, |_| true).into_iter().map(|(source, import)| {
         let (class, seen) = match import {
             Ok(import) if import.is_passed_over => (Class::Warning, import.text),
             Ok(import) => (Class::Note, import.text),

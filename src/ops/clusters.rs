@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, SoleNode};
+use crate::config::selection::Selection;
 use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::ingest::evidence::TopicScope;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -22,10 +23,10 @@ pub(crate) struct MirrorClusters {
 
 impl MirrorClusters {
     pub fn new(config: &Config, source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
-        let selection = &config.mirror_options(&source.key).selection;
+        let selection = &source.selection;
         let originals = TopicScope {
             names: source.topics.iter().map(|topic| topic.upstream.clone()).collect(),
-            selections: vec![selection.clone()],
+            selections: vec![Selection::clone(selection)],
         };
         let copies = TopicScope {
             names: source.topics.iter().map(|topic| topic.downstream.clone()).collect(),
@@ -134,7 +135,7 @@ fn start_runtime(
 ) -> Result<(Runtime, Rc<Resolver>), AdminError> {
     let start = || {
         let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
-        let thread = ResolverThread::for_clusters(&config.access)?;
+        let thread = ResolverThread::for_clusters(&config.clusters)?;
         let resolver = runtime.block_on(async { Resolver::new(thread) })?;
         std::io::Result::Ok((runtime, resolver))
     };

@@ -99,8 +99,7 @@ pub(crate) fn cut_over(
         is_forced: args.force,
         export: ExportCommand::new(&config, &source.from.key),
         has_earlier_cutovers: warning.is_some(),
-        has_exclusions: args.topic.is_empty()
-            && !config.mirror_options(&source.key).selection.exclude.is_empty(),
+        has_exclusions: args.topic.is_empty() && !source.selection.exclude.is_empty(),
         ..CutoverSummary::default()
     };
     summary.warnings.extend(warning);
@@ -228,7 +227,7 @@ impl Cutover<'_> {
         self.summary.warnings.extend(kept);
         // A mark that stays tells a failback that the topic was deleted before the cutover. Nothing
         // else does so for a copy without positions, so that keeps its mark under every policy.
-        let follows_history = self.config.mirror_options(&self.source.key).follows_history;
+        let follows_history = self.source.follows_history();
         if !self.deleted.is_empty() {
             let (_, saved) = self.read_state()?;
             for topic in self.deleted.iter().filter(|it| follows_history || !saved.contains_key(it))
@@ -370,10 +369,10 @@ impl Cutover<'_> {
         let CutoverRequest { mut quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
         let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
         let Some(first) = self.take_inventory()? else { return Ok(None) };
-        let options = self.config.mirror_options(&self.source.key);
         let topics = &self.topics;
         let kept = &self.args.keep_group;
-        self.connections.run(async |both| mistyped::groups(both, &options, topics, kept).await)?;
+        self.connections
+            .run(async |both| mistyped::groups(both, self.source, topics, kept).await)?;
         let started = Instant::now();
         let mut reported = Duration::ZERO;
         let mut leader = first.leader.clone();

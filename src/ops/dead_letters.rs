@@ -26,7 +26,7 @@ use super::operator::Operator;
 use super::{catalog, route_mapping, statedir, text};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::{TopicName, shown_topic};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config, DeliveryPlan};
+use crate::config::{ClusterPlan, Config, DeliveryPlan, OnBadRecord};
 use crate::control::dead_letters::letter_writers;
 use crate::control::dead_letters::progress::{Progress, ProgressFile};
 use crate::fanout::dead_letter::DeadLetterMessage;
@@ -137,11 +137,10 @@ fn state(why: String) -> CommandFailure {
 
 impl DeadLetterTopic {
     fn find(config: &Config, args: &DeadLetterRequest<'_>) -> Result<DeadLetterTopic, String> {
-        let mirrors =
-            config.mirrors.iter().map(|it| match &config.mirror_options(&it.key).on_bad_record {
-                BadRecordPolicy::DeadLetter(topic) => (&it.key, &it.to, Some(topic.clone()), None),
-                _ => (&it.key, &it.to, None, None),
-            });
+        let mirrors = config.mirrors.iter().map(|it| match &it.on_bad_record {
+            OnBadRecord::DeadLetter(topic) => (&it.key, &it.to, Some(topic.clone()), None),
+            _ => (&it.key, &it.to, None, None),
+        });
         let routed = config.routed.iter().map(|it| &it.delivery);
         let routed =
             routed.map(|it| (&it.key, &it.to, it.routing.admission.dead_letter.clone(), Some(it)));

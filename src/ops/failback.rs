@@ -214,8 +214,7 @@ fn compare(
         PlannedRebuild::new(config, index, &source, all, &rebuild, &Default::default())?;
     let mut uncopied = never_copied(config, &source, &decided.outcomes)?;
     // A refused topic has not been compared.
-    let options = config.mirror_options(&source.key);
-    let refused = found.refused.iter().filter_map(|it| options.selection.matching(&it.upstream));
+    let refused = found.refused.iter().filter_map(|it| source.selection.matching(&it.upstream));
     let refused: BTreeSet<_> = refused.map(|it| it.downstream).collect();
     uncopied.retain(|it| !refused.contains(&it.topic));
     let missing = decided.outcomes.iter().filter(|outcome| outcome.is_missing_upstream);
@@ -243,13 +242,12 @@ fn handle_deletions(
     summary: &mut FailbackSummary,
 ) -> Result<ControlState, CommandError> {
     let source = verify::exact_mirror(config, &args.source).map_err(|why| (Exit::Usage, why))?;
-    let options = config.mirror_options(&source.key);
-    let restores = args.restore_deleted || !options.follows_history;
+    let restores = args.restore_deleted || !source.follows_history();
     let control = all.control(&source.key);
     let deletions = with_clusters(config, source, async |clusters| {
         let search = DeletionSearch {
             clusters,
-            selection: &options.selection,
+            selection: &source.selection,
             listed: &source.topics,
             topics,
             files: all,

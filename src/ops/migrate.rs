@@ -222,7 +222,7 @@ impl Migration<'_> {
                        old cluster still holds; `tidegate topics` shows each topic's limits";
             summary.warnings.push(why.to_owned());
         }
-        let named = &self.config.mirror_options(SOURCE).standalone_consumers;
+        let named = &self.config.mirrors[0].standalone_consumers;
         for consumer in Rules::default().with_standalone(named).standalone {
             if offsets.problems.is_empty()
                 && !offsets.groups.iter().any(|it| it.consumer == consumer)

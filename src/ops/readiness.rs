@@ -13,7 +13,7 @@ use crate::statefile::FeedState;
 use crate::status::readiness::CutoverReadiness;
 
 pub(crate) fn names(config: &Config, source: &MirrorPlan) -> Names {
-    Names::new(&source.topics, &config.mirror_options(&source.key).selection)
+    Names::new(&source.topics, &source.selection)
 }
 
 /// Returns the report, and the pass over the consumer offsets that is a part of it.
@@ -27,7 +27,6 @@ pub(crate) async fn examine<'a>(
     (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
     rules: Rules,
 ) -> (CutoverReadiness, Report) {
-    let options = config.mirror_options(&source.key);
     let mut copies = Copies::saved(entries);
     copies.restrict_to(topics);
     let others = config.mirrors.iter().filter(|it| it.key != source.key);
@@ -35,16 +34,9 @@ pub(crate) async fn examine<'a>(
         others.filter(|it| it.to.key == source.to.key).map(|it| self::names(config, it)).collect();
     let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
     let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
-    let check = Check {
-        plan: source,
-        options: &options,
-        names,
-        others: &others,
-        moving: Some(&moving),
-        mode,
-    };
-    let rules = Rules { follows: options.follows_history, ..rules };
-    let rules = rules.with_standalone(&options.standalone_consumers);
+    let check = Check { plan: source, names, others: &others, moving: Some(&moving), mode };
+    let rules = Rules { follows: source.follows_history(), ..rules };
+    let rules = rules.with_standalone(&source.standalone_consumers);
     let copies = &RefCell::new(copies);
     let scope = SyncScope { upstream: up, destination: down, copies, is_cancelled: &|| false };
     let (offsets, (rest, _)) = monoio::join!(sync_once(&scope, &rules), check.run(up, down));

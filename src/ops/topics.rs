@@ -124,19 +124,19 @@ pub(crate) fn saved(config: &Config, plan: &MirrorPlan, files: &StateFiles) -> M
 pub(crate) fn edit(
     config: &mut Config,
     source: &SourceKey,
-    change: impl FnOnce(&mut MirrorPlan, &mut Selection),
+    change: impl FnOnce(&mut Vec<TopicPlan>, &mut Selection),
 ) {
     if let Some(plan) = config.mirrors.iter_mut().find(|plan| plan.key == *source) {
-        let options = config.mirror_options.entry(source.clone()).or_default();
-        change(Arc::make_mut(plan), &mut Arc::make_mut(options).selection);
+        let plan = Arc::make_mut(plan);
+        change(&mut plan.topics, Arc::make_mut(&mut plan.selection));
     }
 }
 
 /// Leaves out the topics of a mirror that were cut over.
 pub(crate) fn leave_out(config: &mut Config, source: &SourceKey, held: &HeldTopics) {
-    edit(config, source, |plan, selection| {
+    edit(config, source, |topics, selection| {
         selection.cut_over = held.cut_over().cloned().collect();
-        plan.topics.retain(|topic| !selection.cut_over.contains(&topic.upstream));
+        topics.retain(|topic| !selection.cut_over.contains(&topic.upstream));
     });
 }
 
@@ -145,7 +145,7 @@ fn resume(
     plan: &MirrorPlan,
     files: &StateFiles,
 ) -> Option<(Discovery, Destinations)> {
-    let selection = &config.mirror_options(&plan.key).selection;
+    let selection = &plan.selection;
     let mut discovery = Discovery::new(Now::default(), Arc::new(plan.clone()), selection, 0)?;
     let mut destinations = Destinations::new(config, files);
     let entries = newest_feeds(files.usable().filter(|file| file.source == plan.key));

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{MirrorPlan, PostgresPlan, TopicPlan};
-use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::run::Scanned;
+use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
@@ -43,7 +42,7 @@ pub enum Input {
     /// The result of one [`Output::Request`].
     Replied {
         ticket: Ticket,
-        result: Result<Answer, Failure>,
+        result: Result<Reply, Failure>,
         /// For a large poll reply, the checksum verification that the driver did while the bytes
         /// arrived (see [`Output::ScanPolls`]). Without it, the feed verifies the reply itself.
         scan: Option<Box<Scanned>>,
@@ -138,8 +137,6 @@ pub enum Output {
         /// Without a reply for this long, the request fails with [`Failure::TimedOut`].
         timeout: Duration,
     },
-    /// Like [`Output::Request`], for a call that [`Request`] cannot express.
-    Call { conn: ConnId, ticket: Ticket, call: Box<Call>, reply_limit: u32, timeout: Duration },
     /// Start or cancel a long poll, which the server answers when new messages arrive.
     Wait(ConnId, WaitCommand),
     /// From now on, verify the large poll replies of this connection while they arrive, when their
@@ -169,7 +166,7 @@ pub enum Output {
 
 impl Input {
     /// The input that reports the result of a request.
-    pub fn replied(ticket: Ticket, result: Result<Answer, Failure>) -> Input {
+    pub fn replied(ticket: Ticket, result: Result<Reply, Failure>) -> Input {
         Input::Replied { ticket, result, scan: None }
     }
 }

@@ -16,7 +16,7 @@ pub(crate) mod held_topics;
 pub mod inspect;
 pub(crate) mod leftover;
 pub(crate) mod markers;
-#[cfg(any(test, feature = "sabotage"))]
+#[cfg(test)]
 pub mod model_disk;
 pub(crate) mod routed;
 #[cfg(test)]

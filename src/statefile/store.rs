@@ -228,7 +228,7 @@ impl Save {
             (SaveStep::Open, result) => self.opened(result),
             (SaveStep::Write { done }, result) => self.written(done, result),
             (SaveStep::Sync, Ok(_)) => SaveStep::Close,
-            (SaveStep::Sync, Err(_)) if sabotage::is(Sabotage::FsyncRetried) => SaveStep::Sync,
+            (SaveStep::Sync, Err(_)) if Sabotage::FsyncRetried.is_on() => SaveStep::Sync,
             (SaveStep::Sync, Err(e)) => SaveStep::Abandon(AfterRemoval::Fail(self.error(e))),
             // Linux closes the file even on EINTR, and the data is already synced.
             (SaveStep::Close, Ok(_) | Err(Errno(libc::EINTR))) => SaveStep::Rename,

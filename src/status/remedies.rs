@@ -42,7 +42,7 @@ impl SourceRemedies {
     }
 
     fn add_cluster(&mut self, config: &Config, key: &str, (name, gateway, audience): ClusterRole) {
-        let gateways = config.access.get(key).into_iter().flat_map(|access| &access.gateways);
+        let gateways = config.clusters.get(key).into_iter().flat_map(|it| &it.access.gateways);
         let gateways: Vec<String> = gateways.map(|address| shell_word(address)).collect();
         self.add(name, shell_word(key));
         self.add(gateway, gateways.join(" or "));

@@ -17,8 +17,7 @@ use futures_util::stream::{self, FuturesUnordered};
 use self::lanes::Lanes;
 use super::Port;
 use crate::config::ClusterPlan;
-use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{Reply, ServerError};
+use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest, MAX_CALLS};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::pacing::Delivery;
@@ -159,17 +158,17 @@ async fn serve(
     }
 }
 
-async fn perform(link: &SharedLink, call: &Call, limit: u32) -> (LinkAnswer, Delivery) {
+async fn perform(link: &SharedLink, call: &Request, limit: u32) -> (LinkAnswer, Delivery) {
     let connection = link.dial_count();
     let answer = match call {
         // Only the offset of its message is kept.
-        Call::FirstSince { .. } => link.call(call).await,
+        Request::FirstSince { .. } => link.call(call).await,
         _ => link.call_within(call, limit).await,
     };
     let answer = match answer {
-        Ok(Answer::Offset(offset)) => LinkAnswer::Offset(offset),
-        Ok(Answer::StreamTotals(summary)) => LinkAnswer::Summary(summary),
-        Ok(answer) => match answer.into_reply() {
+        Ok(Reply::Offset(offset)) => LinkAnswer::Offset(offset),
+        Ok(Reply::StreamTotals(summary)) => LinkAnswer::Summary(summary),
+        Ok(answer) => match answer {
             Reply::Polled(polled) => {
                 LinkAnswer::Polled(polled, (link.dial_count() == connection).then_some(connection))
             }

@@ -62,6 +62,7 @@ fn cluster(key: &str, broker: &Control) -> Arc<ClusterPlan> {
         request_timeout: Duration::from_secs(2),
         settle: Settle::always(Duration::from_millis(100)),
         allow_untested_server: true,
+        access: Default::default(),
     })
 }
 
@@ -94,8 +95,8 @@ fn mirror(brokers: &Brokers, topics: &[&str]) -> MirrorPlan {
         on_destination_lost: OnDestinationLost::Fail,
         on_nonempty_destination: OnNonemptyDestination::Fail,
         on_missing_upstream: OnMissingUpstream::Wait,
-        on_bad_record: OnBadRecord::Fail,
         on_corrupt_state: OnCorruptState::Fail,
+        ..MirrorPlan::example()
     }
 }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::batch::TopicName;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
-use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
+use crate::sabotage::{Sabotage, choose};
 use crate::shard::snapshot::FeedReport;
 use crate::sim::story::advice_of;
 use crate::status::losses::LossKind;
@@ -355,7 +355,7 @@ fn a_consumer_group_follows_rewinds_and_deletions_through_outages() {
 
 #[test]
 fn a_policy_that_follows_a_fork_is_caught() {
-    IN_UNIT_TEST.set(Some(UnitSabotage::ForkFollowed));
+    choose(Some(Sabotage::ForkFollowed));
     assert!(
         (0..200).any(|seed| seeds::quietly(|| run(seed)).is_err_and(|why| why.contains("twice")))
     );

@@ -4,7 +4,6 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::batch::TopicName;
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::event::{Failure, Ticket};
 
@@ -31,10 +30,10 @@ impl Blame {
         self.asked.insert(who, about);
     }
 
-    pub fn answered(&mut self, who: (u16, Ticket), result: &Result<Answer, Failure>) {
+    pub fn answered(&mut self, who: (u16, Ticket), result: &Result<Reply, Failure>) {
         let Some((topic, is_send)) = self.asked.remove(&who) else { return };
         let is_own = match result {
-            Ok(Answer::Plain(Reply::Sent { base_offset: None })) => true,
+            Ok(Reply::Sent { base_offset: None }) => true,
             Ok(_) | Err(Failure::Lost) => false,
             Err(Failure::Refused(code)) => {
                 let error = ServerError { code: *code };

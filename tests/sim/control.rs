@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::batch::{FeedId, SourceKey, TopicName};
-use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan, TopicPlan};
+use crate::config::{ClusterPlan, Config, MirrorPlan, TopicPlan};
 use crate::control::discovery::{Destinations, ListingResult};
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::oversize_permit::OversizePermit;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start, routed_start};
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 use crate::shard::cluster::view::ClusterView;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::mailbox::ShardMessage;
@@ -34,12 +34,12 @@ use crate::sim::world::World;
 
 /// A call, and who waits for its answer.
 enum Asked {
-    Topic(TopicPlan, Call),
+    Topic(TopicPlan, Request),
     Listing(QueuedCall),
 }
 
 impl Asked {
-    fn call(&self) -> &Call {
+    fn call(&self) -> &Request {
         match self {
             Asked::Topic(_, call) | Asked::Listing(QueuedCall { call, .. }) => call,
         }
@@ -56,7 +56,6 @@ pub enum Line {
 /// One mirror.
 struct Source {
     plan: Arc<MirrorPlan>,
-    options: Arc<MirrorOptions>,
     first_topic: usize,
     /// Files of feeds that moved, to be written before anything else.
     moved: Vec<StateFile>,
@@ -109,7 +108,7 @@ impl Source {
         &mut self,
         world: &mut World,
         asked: Asked,
-        answer: Result<Answer, CallError>,
+        answer: Result<Reply, CallError>,
         feeds: &impl Fn() -> Vec<FeedReport>,
     ) {
         if let Err(trouble) = &answer {
@@ -168,7 +167,7 @@ impl Control {
         for (mirror, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
             control.recall_pause(world, &mirror.key);
             let now = world.agenda.clock().wall;
-            let selection = &plan.mirror_options(&mirror.key).selection;
+            let selection = &mirror.selection;
             let start =
                 mirror_start(mirror, selection, first_topic, &found, control.placement, now);
             let saved = start.unwrap_or_else(|_| {
@@ -177,7 +176,6 @@ impl Control {
             });
             control.sources.push(Source {
                 plan: mirror.clone(),
-                options: plan.mirror_options(&mirror.key),
                 first_topic,
                 moved: saved.moved.clone(),
                 saved,
@@ -240,10 +238,10 @@ impl Control {
         let now = world.agenda.clock();
         let seed = world.rng.u64(..);
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
-        let plan = (source.plan.clone(), &*source.options);
+        let plan = source.plan.clone();
         let mut machine = Provisioner::new(now, plan, &source.saved.feeds, &file, seed);
         let known = &source.saved.feeds;
-        machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
+        machine.discover(now, &source.plan.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
             machine.rest(now, true);
         }
@@ -544,8 +542,7 @@ impl Control {
         let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
         source.found.insert((spec.plan.topics[spec.topic].upstream.clone(), spec.partition));
         let acks = source.saved_acks.clone().map(MirrorEvent::SavedAcks);
-        let follows = source.options.follows_history.then_some(MirrorEvent::FollowsHistory);
-        for event in recalled.into_iter().chain(acks).chain(follows).chain(lasting) {
+        for event in recalled.into_iter().chain(acks).chain(lasting) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
         tell(world, shard, Input::AddFeed(Box::new(spec)));

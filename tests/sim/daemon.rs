@@ -336,9 +336,6 @@ impl Daemon {
                 let what = (ticket, &request);
                 self.wires.request(world, to, what, reply_limit, timeout);
             }
-            Output::Call { conn, ticket, call, reply_limit, timeout } => {
-                self.wires.ask(world, (owner, conn), (ticket, *call), reply_limit, timeout);
-            }
             Output::Persist { source, generation, image } => {
                 let file = (source, shard, generation);
                 world.disk.save(&mut world.agenda, owner, file, image);
@@ -392,8 +389,8 @@ impl Shard {
         all.filter(|it| it.partitions.is_some()).map(|it| it.topic.clone()).collect()
     }
 
-    fn push(&self, world: &World, input: Input) {
-        let before = world.policies.as_ref().map(|it| it.introduce(&input)).unwrap_or_default();
+    fn push(&self, world: &World, mut input: Input) {
+        let before = world.policies.as_ref().and_then(|it| it.apply(&mut input));
         before.into_iter().chain([input]).for_each(|input| self.queue.push_input(input));
     }
 

@@ -10,7 +10,7 @@
 use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::loopback::ServerVersion;
-use crate::sabotage::{self, IN_UNIT_TEST, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage, choose};
 use crate::shard::snapshot::{CopyVerdict, FeedReport};
 use crate::status::losses::LossKind;
 use crate::status::{Status, reason};
@@ -361,9 +361,9 @@ fn a_planted_bug_in_each_tie_is_caught() {
     sabotage::choose(Some(Sabotage::ForkNotNoticed));
     assert!(is_caught(), "the overlap");
     sabotage::choose(None);
-    use UnitSabotage::{LaterTieSkipped, RecordTieUnchecked, TimeTieByOffset};
+    use Sabotage::{LaterTieSkipped, RecordTieUnchecked, TimeTieByOffset};
     for bug in [TimeTieByOffset, RecordTieUnchecked, LaterTieSkipped] {
-        IN_UNIT_TEST.set(Some(bug));
+        choose(Some(bug));
         assert!(is_caught(), "{bug:?}");
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::batch::SourceKey;
 use crate::fanout::stamp::MessageStamp;
-use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
+use crate::sabotage::{Sabotage, choose};
 
 use crate::sim::REGRESSIONS;
 use crate::sim::scenario::WEST;
@@ -64,7 +64,7 @@ pub fn judge(world: &mut World, source: &str, topic: (&str, &str), partitions: u
 
 #[test]
 fn offsets_that_hide_uncovered_messages_are_caught() {
-    IN_UNIT_TEST.set(Some(UnitSabotage::LatestEndSaved));
+    choose(Some(Sabotage::LatestEndSaved));
     let is_caught = |it| matches!(it, Outcome::Failed(why) if why.contains("did not say so"));
     // Only about one in fifty of these seeds meets the bug, and any change of timing picks others.
     assert!((2500..12_000).filter(|seed| is_on(*seed)).map(seeds::attempt).any(is_caught));

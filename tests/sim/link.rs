@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use crate::batch::FeedId;
 use crate::config::{ClusterPlan, Config};
-use crate::iggy_wire::Reply;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
 use crate::ingest::worker_io::WorkerEvent;
 use crate::pacing::Delivery;
@@ -23,7 +22,7 @@ use crate::sim::world::World;
 struct OpenCall {
     /// The source's ticket.
     ticket: u64,
-    call: Call,
+    call: Request,
     limit: u32,
     /// The number of dials when the call reached the worker.
     dials_before: u32,
@@ -158,12 +157,12 @@ impl LinkWorker {
         }
     }
 
-    fn answer(&self, world: &mut World, call: &OpenCall, result: Result<Answer, CallError>) {
+    fn answer(&self, world: &mut World, call: &OpenCall, result: Result<Reply, CallError>) {
         let connection = (call.dials_before == self.dials).then_some(u64::from(self.dials));
         let answer = match result {
-            Ok(Answer::Offset(offset)) => LinkAnswer::Offset(offset),
-            Ok(Answer::StreamTotals(summary)) => LinkAnswer::Summary(summary),
-            Ok(answer) => match answer.into_reply() {
+            Ok(Reply::Offset(offset)) => LinkAnswer::Offset(offset),
+            Ok(Reply::StreamTotals(summary)) => LinkAnswer::Summary(summary),
+            Ok(answer) => match answer {
                 Reply::Polled(polled) => LinkAnswer::Polled(polled, connection),
                 other => LinkAnswer::Reply(other),
             },

@@ -6,7 +6,7 @@
 //!
 //! `claims` and `oracle` apply as well.
 
-use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
+use crate::sabotage::{Sabotage, choose};
 use crate::status::losses::LossKind;
 use crate::status::reason;
 
@@ -223,19 +223,19 @@ fn a_mirror_waits_for_its_only_configured_node_if_that_stops_during_the_start() 
 #[test]
 fn a_planted_bug_in_each_rule_of_the_majority_is_caught() {
     let bugs = [
-        UnitSabotage::OneNodeDatesEnd,
-        UnitSabotage::UnfoundPartitionIgnored,
-        UnitSabotage::NodeNeverLeft,
-        UnitSabotage::AdvertisedNodesUnused,
-        UnitSabotage::CommitDelayIgnored,
-        UnitSabotage::ElectionIgnored,
-        UnitSabotage::MinorityConfirmsPurge,
-        UnitSabotage::MinorityShowsFork,
-        UnitSabotage::MinorityConfirmsDeletion,
+        Sabotage::OneNodeDatesEnd,
+        Sabotage::UnfoundPartitionIgnored,
+        Sabotage::NodeNeverLeft,
+        Sabotage::AdvertisedNodesUnused,
+        Sabotage::CommitDelayIgnored,
+        Sabotage::ElectionIgnored,
+        Sabotage::MinorityConfirmsPurge,
+        Sabotage::MinorityShowsFork,
+        Sabotage::MinorityConfirmsDeletion,
     ];
     let escaped = seeds::on_all_cores(bugs.len(), |number| {
         let bug = bugs[number];
-        IN_UNIT_TEST.set(Some(bug));
+        choose(Some(bug));
         let failure = |seed| Some((seed, seeds::quietly(|| run(seed)).err()?));
         let Some((seed, why)) = (0..300).find_map(failure) else { return Some(bug) };
         seeds::show(&format!("{bug:?}, seed {seed}: {}", seeds::first_words(&why, 100)));

@@ -30,17 +30,14 @@ impl Memory {
                 let (stream, bytes) = match request {
                     Request::Send { stream, record, .. } => (stream, record.blob().len() as u64),
                     // The feeds' shared lookups of a topic take no memory from the budget.
-                    Request::Poll { stream, .. } | Request::Topics { stream } => {
-                        (stream, u64::from(*reply_limit))
-                    }
+                    Request::Poll { stream, .. }
+                    | Request::PollSince { stream, .. }
+                    | Request::Topics { stream } => (stream, u64::from(*reply_limit)),
                     _ => return,
                 };
                 if stream.starts_with(STREAM) {
                     self.asked.push((*conn, *ticket, bytes));
                 }
-            }
-            Output::Call { conn, ticket, reply_limit, .. } => {
-                self.asked.push((*conn, *ticket, u64::from(*reply_limit)));
             }
             Output::Wait(_, WaitCommand::Start(Wait { id, limit: WaitLimit::Keep(bytes), .. })) => {
                 self.long_polls.push((*id, u64::from(*bytes)));

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::control::offsets::{Copies, OffsetSyncRounds, Rules, SyncScope};
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::Request;
 use crate::loopback::ServerVersion;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::snapshot::FeedReport;
@@ -176,7 +176,7 @@ impl Task {
                 let (side, queued) = self.in_flight.remove(&ticket).expect("a call");
                 world.story.tell(|| format!("offsets: {side} {:?}: {answer:?}", queued.call));
                 self.connections[side].wants_leader |= matches!(answer, Err(Failure::Refused(58)))
-                    && !matches!(queued.call, Call::StoreOffset { .. });
+                    && !matches!(queued.call, Request::StoreOffset { .. });
                 queued.answer(answer.map_err(CallError::Failed));
             }
             other => panic!("the offset sync hears {other:?}"),

@@ -2,9 +2,10 @@
 //! writes dead letters, and a limit on its bandwidth.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::batch::TopicName;
-use crate::config::{BadRecordPolicy, MaxConnections};
+use crate::config::{MaxConnections, OnBadRecord};
 use crate::iggy_wire::record::encode_header;
 use crate::iggy_wire::{Record, Request, Verify, record};
 use crate::shard::event::Input;
@@ -20,7 +21,7 @@ const DEAD_LETTERS: (&str, &str) = ("ops", "bad");
 
 #[derive(Clone, Debug)]
 pub struct Policies {
-    on_bad_record: BadRecordPolicy,
+    on_bad_record: OnBadRecord,
     /// Of each shard, in bytes per second.
     rate: Option<u64>,
 }
@@ -33,26 +34,20 @@ pub fn is_bad(number: u64) -> bool {
 impl Policies {
     pub fn of(seed: u64, is_tight: bool) -> Option<Policies> {
         let topic = TopicName::new(DEAD_LETTERS.0, DEAD_LETTERS.1);
-        let on_bad_record = if seed.is_multiple_of(3) {
-            BadRecordPolicy::Skip
-        } else {
-            BadRecordPolicy::DeadLetter(topic)
-        };
+        let on_bad_record =
+            if seed.is_multiple_of(3) { OnBadRecord::Skip } else { OnBadRecord::DeadLetter(topic) };
         let rate = (seed % 5 < 2 && !is_tight).then_some(16_000);
         (seed % 11 == 7 && !REGRESSIONS.contains(&seed)).then_some(Policies { on_bad_record, rate })
     }
 
-    /// What the control thread sends before this input, if it adds a mirror feed.
-    pub fn introduce(&self, input: &Input) -> Vec<Input> {
-        let Input::AddFeed(spec) = input else {
-            return Vec::new();
-        };
-        let on_bad_record = self.on_bad_record.clone();
-        let is_throttled = self.rate.is_some();
-        let connections = MaxConnections(8);
-        let policies = MirrorEvent::Policies { on_bad_record, is_throttled, connections };
-        let events = [policies].into_iter().chain(self.rate.map(MirrorEvent::Rate));
-        events.map(|event| Input::Mirror(spec.id, event)).collect()
+    /// Gives a new mirror feed these policies, and returns its share of the rate limit.
+    pub fn apply(&self, input: &mut Input) -> Option<Input> {
+        let Input::AddFeed(spec) = input else { return None };
+        let plan = Arc::make_mut(&mut spec.plan);
+        plan.on_bad_record = self.on_bad_record.clone();
+        plan.max_bytes_per_second = self.rate;
+        plan.max_upstream_connections = MaxConnections(8);
+        Some(Input::Mirror(spec.id, MirrorEvent::Rate(self.rate?)))
     }
 
     /// Whether the request is a copy that holds a bad message.
@@ -68,7 +63,7 @@ impl Policies {
 
     /// Every message that the copy lacks is in the dead-letter topic, if there is one.
     pub fn judge(&self, world: &mut World, (name, partition): (&TopicName, u32), lost: &[u64]) {
-        if self.on_bad_record == BadRecordPolicy::Skip {
+        if self.on_bad_record == OnBadRecord::Skip {
             return;
         }
         let place = place_headers(name, partition);

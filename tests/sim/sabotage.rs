@@ -1,9 +1,28 @@
 //! Tests the simulator itself: it must catch each planted bug.
 
-use crate::sabotage::{IN_UNIT_TEST, Sabotage, UnitSabotage, choose};
+use crate::sabotage::{Sabotage, choose};
 
 use crate::sim::scenario::is_far;
 use crate::sim::seeds::{self, Outcome};
+
+/// The bugs that the ordinary seeds must catch. The others need the scenarios of their own tests.
+const BUGS: [Sabotage; 15] = [
+    Sabotage::AckBeforeDurable,
+    Sabotage::WindowOfTwo,
+    Sabotage::HeadCutAsIs,
+    Sabotage::LsnPerRow,
+    Sabotage::OffByOneResume,
+    Sabotage::ResetOnCorruptState,
+    Sabotage::RetryOfUnknown,
+    Sabotage::FsyncRetried,
+    Sabotage::BreakerCountsDisconnects,
+    Sabotage::StaleWatermarkAfterAbandon,
+    Sabotage::LateAppendIgnored,
+    Sabotage::EmptyAnswerIsReset,
+    Sabotage::ForkNotNoticed,
+    Sabotage::KeepaliveInTransaction,
+    Sabotage::AckedResentAnew,
+];
 
 /// Seeds within which each has to be caught.
 const WITHIN: u64 = 2000;
@@ -23,8 +42,8 @@ fn catch(sabotage: Sabotage) -> Option<(u64, String)> {
 
 #[test]
 fn every_broken_program_is_caught() {
-    let caught = seeds::on_all_cores(Sabotage::ALL.len(), |number| {
-        let sabotage = Sabotage::ALL[number];
+    let caught = seeds::on_all_cores(BUGS.len(), |number| {
+        let sabotage = BUGS[number];
         (sabotage, catch(sabotage))
     });
     let mut escaped = Vec::new();
@@ -42,7 +61,7 @@ fn every_broken_program_is_caught() {
 
 #[test]
 fn most_distant_mirrors_read_ahead_and_a_broken_join_is_caught() {
-    IN_UNIT_TEST.set(Some(UnitSabotage::OverlapKept));
+    choose(Some(Sabotage::OverlapKept));
     let outcomes = (0..).filter(|seed| is_far(*seed)).take(10).map(seeds::attempt);
     let caught = outcomes.filter(|outcome| matches!(outcome, Outcome::Failed(_))).count();
     assert!(caught > 5, "{caught} of 10 seeds have joined a range");

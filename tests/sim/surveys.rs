@@ -89,7 +89,7 @@ impl SurveyTask {
         let key = &world.clusters[cluster].key;
         let mut usage = ClusterUse::unused();
         for mirror in &config.mirrors {
-            usage.add_mirror(key, mirror, &config.mirror_options(&mirror.key));
+            usage.add_mirror(key, mirror);
         }
         let routed_mirrors = config.routed.iter().filter_map(|source| source.mirror());
         for mirror in routed_mirrors.filter(|mirror| mirror.from.key == *key) {

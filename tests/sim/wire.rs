@@ -10,14 +10,13 @@ use bytes::Bytes;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
-use crate::shard::client::MAX_SKIPPED_REPLY_BYTES;
 use crate::shard::client::{
-    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, parse_handshake_header,
+    BodyAction, Client, ClientOptions, ClientOutput, MAX_SKIPPED_REPLY_BYTES, SessionCache,
+    SocketId, parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
@@ -162,7 +161,7 @@ impl Wires {
         }
         self.drive(world, number, |link, world| {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
-            link.client.send_request(now(world), ticket, request, limit, timeout);
+            link.client.send_call(now(world), ticket, request.clone(), limit, timeout);
         });
     }
 
@@ -195,7 +194,7 @@ impl Wires {
         &mut self,
         world: &mut World,
         (owner, conn): (Owner, ConnId),
-        (ticket, call): (Ticket, Call),
+        (ticket, call): (Ticket, Request),
         limit: u32,
         timeout: Duration,
     ) {

@@ -27,6 +27,7 @@ pub fn ask(address: &str, request: &Request) -> io::Result<Result<Reply, ServerE
         request_timeout: PATIENCE,
         settle: Settle::always(PATIENCE),
         allow_untested_server: true,
+        access: Default::default(),
     };
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async {

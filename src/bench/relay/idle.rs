@@ -50,11 +50,6 @@ pub struct IdleArgs {
     pub json: bool,
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &IdleArgs) -> Exit {
-    finish(args.json, perform(args, Brokers::default()))
-}
-
 /// Runs the benchmark on these brokers and returns its report.
 pub(crate) fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;

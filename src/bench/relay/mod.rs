@@ -364,11 +364,6 @@ impl Setting {
     }
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &RelayArgs) -> Exit {
-    run_with(args, &RelayOptions::default())
-}
-
 pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
     let configured = match options.check(args).and_then(|()| options.clusters.load()) {
         Ok(configured) => configured,

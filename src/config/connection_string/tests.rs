@@ -83,7 +83,7 @@ fn a_string_in_a_wrong_place_is_not_shown_either() {
 fn the_table_and_the_string_make_one_setting() {
     let tls = |options: &str, table: &str| {
         let config = read(&format!("connection_string = 'iggy://t@h:1{options}'\n{table}"), "");
-        config.map(|config| (config.access["c"].tls.clone(), config.warnings.len()))
+        config.map(|config| (config.clusters["c"].access.tls.clone(), config.warnings.len()))
     };
     let plan = |ca_file: Option<&str>, domain: Option<&str>, insecure_skip_verify| {
         let ca_file = ca_file.map(Into::into);
@@ -121,13 +121,13 @@ fn what_is_in_a_file_can_be_read_again() {
         let config = read(cluster, first).unwrap();
         assert!(config.clusters["c"].credentials.is(&login("u", PASSWORD)));
         assert_eq!(config.clusters["c"].addresses, ["h:1"]);
-        let plan = config.access["c"].login.as_ref().unwrap();
+        let plan = config.clusters["c"].access.login.as_ref().unwrap();
         assert!(plan.read(&Always(second)).unwrap().is(&login("u", "new")), "{cluster}");
         assert!(plan.read(&Always("")).is_err(), "a file that is being written");
     }
     let config = read("connection_string = '${env:E}'", "iggy://hunter2@h:1").unwrap();
     assert!(config.clusters["c"].credentials.is(&Credentials::Token(PASSWORD.into())));
-    assert!(!config.access["c"].has_files());
+    assert!(!config.clusters["c"].access.has_files());
     let plan = TlsPlan { ca_file: Some("${file:/f}".into()), ..TlsPlan::default() };
     assert!(matches!(plan.authorities(&Always("/ca")), Ok(Authorities::File(_))));
     assert!(matches!(plan.authorities(&Always("-----BEGIN X")), Ok(Authorities::Pem(_))));
@@ -136,7 +136,7 @@ fn what_is_in_a_file_can_be_read_again() {
 #[test]
 fn credentials_for_another_server_or_for_tls_are_not_taken_over() {
     let config = read("connection_string = '${file:/f}'", "iggy://u:old@h:1").unwrap();
-    let plan = config.access["c"].login.as_ref().unwrap();
+    let plan = config.clusters["c"].access.login.as_ref().unwrap();
     for string in ["iggy://u:hunter2@other:1", "iggy://u:hunter2@h:1?tls=true"] {
         let why = plan.read(&Always(string)).unwrap_err();
         assert!(why.contains("reload the daemon") && !why.contains(PASSWORD), "{why}");

@@ -14,10 +14,9 @@ use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
     OnMissingDestination, TopicDefaults,
 };
-use crate::config::rules;
 use crate::config::sources::{checked_pattern, policy};
 use crate::config::transforms::route_table;
-use crate::config::value;
+use crate::config::{rules, value};
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
@@ -111,7 +110,7 @@ pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Opt
 }
 
 /// Whether the table `admission` has `on_missing_destination = "dead_letter"`.
-pub(in crate::config) fn dead_letters_unmatched(admission: &Section<'_>) -> bool {
+fn dead_letters_unmatched(admission: &Section<'_>) -> bool {
     admission.is_text("on_missing_destination")
         && admission.text("on_missing_destination").is_some_and(|text| text.is("dead_letter"))
 }

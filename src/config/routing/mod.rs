@@ -401,8 +401,7 @@ fn read_missing(routing: &Section<'_>, defaults: &Section<'_>) -> Option<OnMissi
         ("default", OnMissingDestination::Default),
         ("drop", OnMissingDestination::Drop),
         ("error", OnMissingDestination::Error),
-        // See `DeliveryPlan::dead_letters_unmatched`.
-        ("dead_letter", OnMissingDestination::Error),
+        ("dead_letter", OnMissingDestination::DeadLetter),
     ];
     let admission = routing.table_or_empty("admission");
     if !admission.has("on_missing_destination") {

@@ -90,7 +90,6 @@ fn holds_truncates(plan: &RoutedPlan) -> bool {
         && delivery.has_columns_in_payload
         && !delivery.changes.truncates_every_partition
         && delivery.routing.on_missing_destination == OnMissingDestination::Error
-        && !delivery.dead_letters_unmatched
         && !delivery.rules.all().iter().any(may_match)
 }
 
@@ -228,7 +227,7 @@ fn why_no_table(rule: &Rule, plan: &RoutedPlan) -> Option<(String, String)> {
         rule.conditions.iter().all(may_hold)
     };
     let entries = tables.entries().filter(|entries| !entries.is_empty())?;
-    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    let has_messages = plan.capture().is_some_and(|it| !it.message_prefixes.is_empty());
     let takes_messages = has_messages && rule.matches_table("", "") != Some(false);
     (!takes_messages && !entries.iter().any(may_match)).then(|| {
         let advice = "write the table's name without its schema, which is the value \"schema\"";
@@ -238,7 +237,7 @@ fn why_no_table(rule: &Rule, plan: &RoutedPlan) -> Option<(String, String)> {
 
 fn why_no_operation(rule: &Rule, plan: &RoutedPlan) -> Option<(String, String)> {
     let condition = rule.conditions.iter().find(|it| *it.value.name == RoutingValue::Op)?;
-    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    let has_messages = plan.capture().is_some_and(|it| !it.message_prefixes.is_empty());
     let occurs = match plan.capture().map(|capture| capture.operations) {
         Some(it) => [it.insert, it.update, it.delete, true, it.truncate, has_messages],
         None => OPERATIONS.map(|op| op == "SELECT"),

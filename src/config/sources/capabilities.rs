@@ -76,7 +76,7 @@ impl SourcePlan {
             Self::Mqtt(_) => Capabilities::ROUTED,
             Self::Plugin(_) => Capabilities { declares_mode: true, ..Capabilities::ROUTED },
             Self::Poller(_) | Self::PostgresPoll(_) => Capabilities::measuring(LagUnit::Rows),
-            Self::PostgresCdc(..) => Capabilities::CAPTURE,
+            Self::PostgresCdc(_) => Capabilities::CAPTURE,
             Self::Random(_) => Capabilities::measuring(LagUnit::UnackedBytes),
             Self::RoutedMirror(_) => Capabilities::measuring(LagUnit::Messages),
         }

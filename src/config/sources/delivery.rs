@@ -11,14 +11,13 @@ use super::{
     read_on_corrupt_state,
 };
 use crate::config::budget::LARGEST_ROUTED_SEND;
-use crate::config::column_rules;
 use crate::config::describe::keys;
 use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
 use crate::config::routed::Dialect;
 use crate::config::value::show_duration;
 use crate::config::{
-    DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routing, rules, transforms,
+    DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, column_rules, routing, rules, transforms,
 };
 
 /// More batches than any buffer budget holds would be a typing error.
@@ -110,9 +109,6 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         segment_size: routing
             .as_ref()
             .and_then(|it| routing::segment_size::read(section, &it.topic_defaults)),
-        dead_letters_unmatched: routing::admission::dead_letters_unmatched(
-            &section.table_or_empty("routing").table_or_empty("admission"),
-        ),
         on_row_moved: OnRowMoved::UpdateOnly,
         changes: Default::default(),
         columns: Arc::default(),

@@ -19,13 +19,13 @@ use super::{
 use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::DeclaredClusters;
 use crate::config::idle_pace::IdlePace;
-use crate::config::mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 use crate::config::plan::{
-    InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
+    InitialOffset, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
 use crate::config::reader::{Section, short, words};
 use crate::config::selection::Selection;
+use crate::config::{ConsumerId, MaxConnections, OnBadRecord};
 use crate::time::Timestamp;
 
 const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 10..=1 << 40;
@@ -40,12 +40,8 @@ pub(super) const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
 ];
 pub(super) const HISTORY_CHANGED: [(&str, OnHistoryChanged); 2] =
     [("fail", OnHistoryChanged::Fail), ("restart", OnHistoryChanged::Restart)];
-/// The released enum has no variant for `"follow"`.
-const HISTORY_CHANGED_OR_FOLLOW: [(&str, Option<OnHistoryChanged>); 3] = [
-    ("fail", Some(OnHistoryChanged::Fail)),
-    ("restart", Some(OnHistoryChanged::Restart)),
-    ("follow", None),
-];
+const HISTORY_CHANGED_OR_FOLLOW: [(&str, OnHistoryChanged); 3] =
+    [HISTORY_CHANGED[0], HISTORY_CHANGED[1], ("follow", OnHistoryChanged::Follow)];
 const DESTINATION_LOST: [(&str, OnDestinationLost); 2] =
     [("fail", OnDestinationLost::Fail), ("refill", OnDestinationLost::Refill)];
 const NONEMPTY_DESTINATION: [(&str, OnNonemptyDestination); 2] =
@@ -74,7 +70,7 @@ pub(super) fn read(
     section: &Section<'_>,
     clusters: &DeclaredClusters,
     edges: &mut Vec<Edge>,
-) -> Option<(MirrorPlan, MirrorOptions)> {
+) -> Option<MirrorPlan> {
     section.refuse_unknown("iggy");
     let from = read_cluster_key(section, "from", clusters);
     let to = read_cluster_key(section, "to", clusters);
@@ -96,17 +92,17 @@ pub(super) fn read(
     let (initial_offset, start_time) = read_start(section).unzip();
     let (topics, selection) = topics.map(|it| (it.listed, it.selection)).unzip();
     let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED_OR_FOLLOW);
-    let follows_history = on_history_changed.is_none();
-    let options =
-        read_options(section, selection.unwrap_or_default(), start_time.flatten(), follows_history);
+    let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
+    let offsets_interval = interval("consumer_offsets_interval", 10);
+    let idle_pace = IdlePace::read(section);
     let partitions = policy(section, "partitions", &partitions);
-    if partitions == Partitions::Balanced && options.sync_consumer_offsets.is_some() {
+    if partitions == Partitions::Balanced && syncs_offsets {
         let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
         let advice = "remove one of them: balanced offsets do not correspond to upstream's";
         section.fail("sync_consumer_offsets", words(seen, "partitions = \"preserve\"", advice));
     }
     // The fields that may return early come last, so that every key is checked.
-    let plan = MirrorPlan {
+    Some(MirrorPlan {
         initial_offset: initial_offset.unwrap_or(InitialOffset::Earliest),
         partitions,
         auto_create: section.boolean_or("auto_create", true),
@@ -114,49 +110,34 @@ pub(super) fn read(
         max_retry_interval,
         reset_grace: interval("reset_grace", 60),
         state_interval: section.duration_or("state_interval", Duration::from_secs(1)),
-        discovery_interval: section
-            .interval_or("discovery_interval", options.idle_pace.discovery()),
+        discovery_interval: section.interval_or("discovery_interval", idle_pace.discovery()),
         degraded_after: interval("degraded_after", 60),
         commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
         verify_checksums: section.boolean_or("verify_checksums", true),
         max_batch_bytes: read_batch_bytes(section).unwrap_or(LARGEST_BATCH),
         on_offset_expired: policy(section, "on_offset_expired", &OFFSET_EXPIRED),
-        on_history_changed: on_history_changed.unwrap_or(OnHistoryChanged::Fail),
+        on_history_changed,
         on_destination_lost: policy(section, "on_destination_lost", &DESTINATION_LOST),
         on_nonempty_destination: policy(section, "on_nonempty_destination", &NONEMPTY_DESTINATION),
         on_missing_upstream: policy(section, "on_missing_upstream", &MISSING_UPSTREAM),
-        on_bad_record: OnBadRecord::Fail,
+        on_bad_record: read_on_bad_record(section),
+        selection: Arc::new(selection.unwrap_or_default()),
+        max_upstream_connections: read_max_connections(section),
+        sync_topic_options: section.boolean("sync_topic_options"),
+        sync_consumer_offsets: syncs_offsets.then_some(offsets_interval),
+        standalone_consumers: read_standalone_consumers(section).into(),
+        sync_permissions: section.boolean_or("sync_permissions", false),
+        max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
+        idle_pace,
+        topic_lag_metrics: section.count("topic_lag_metrics", 10_000).map(|limit| limit as usize),
+        start_time: start_time.flatten(),
+        import_state: None,
         on_corrupt_state: read_on_corrupt_state(section),
         key: key.into(),
         from: from?.1?,
         to: to?.1?,
         topics: topics?,
-    };
-    Some((plan, options))
-}
-
-fn read_options(
-    section: &Section<'_>,
-    selection: Selection,
-    start_time: Option<Timestamp>,
-    follows_history: bool,
-) -> MirrorOptions {
-    let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
-    let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
-    MirrorOptions {
-        selection,
-        follows_history,
-        max_upstream_connections: read_max_connections(section),
-        sync_topic_options: section.boolean("sync_topic_options"),
-        sync_consumer_offsets: syncs_offsets.then_some(interval),
-        standalone_consumers: read_standalone_consumers(section),
-        sync_permissions: section.boolean_or("sync_permissions", false),
-        on_bad_record: read_on_bad_record(section),
-        max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
-        idle_pace: IdlePace::read(section),
-        topic_lag_metrics: section.count("topic_lag_metrics", 10_000).map(|limit| limit as usize),
-        start_time,
-    }
+    })
 }
 
 pub(super) fn read_max_connections(section: &Section<'_>) -> MaxConnections {
@@ -201,7 +182,7 @@ fn read_standalone_consumers(section: &Section<'_>) -> Vec<ConsumerId> {
     consumers
 }
 
-fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
+fn read_on_bad_record(section: &Section<'_>) -> OnBadRecord {
     let word =
         policy(section, "on_bad_record", &["fail", "skip", "dead_letter"].map(|it| (it, it)));
     let topic = section.table("dead_letter").and_then(|entry| {
@@ -218,9 +199,9 @@ fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
             .fail("dead_letter", words("a dead-letter topic that is never used", expected, advice));
     }
     match (word, topic) {
-        ("dead_letter", Some(topic)) => BadRecordPolicy::DeadLetter(topic),
-        ("skip", _) => BadRecordPolicy::Skip,
-        _ => BadRecordPolicy::Fail,
+        ("dead_letter", Some(topic)) => OnBadRecord::DeadLetter(topic),
+        ("skip", _) => OnBadRecord::Skip,
+        _ => OnBadRecord::Fail,
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 
-use crate::config::mirror_options::MirrorOptions;
 use crate::config::plan::{MirrorPlan, Partitions};
 use crate::config::reader::{Section, words};
 
@@ -20,10 +19,10 @@ pub(super) fn read(section: &Section<'_>) -> Option<PathBuf> {
 }
 
 /// Iggy's connector copies one topic and mixes its partitions, and an import continues that copy.
-pub(super) fn check_mirror(section: &Section<'_>, plan: &MirrorPlan, options: &MirrorOptions) {
+pub(super) fn check_mirror(section: &Section<'_>, plan: &MirrorPlan) {
     let said = if !section.has(KEY) {
         return;
-    } else if !options.selection.patterns.is_empty() {
+    } else if !plan.selection.patterns.is_empty() {
         words("one state for a pattern", "one topic in include", "name the connector's topic")
     } else if plan.topics.len() > 1 {
         let seen = format!("one state for {} topics", plan.topics.len());

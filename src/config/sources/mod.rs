@@ -25,10 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::poller::{elasticsearch, influxdb};
-use super::capture_options::CaptureOptions;
 use super::capture_plan::CaptureSettings;
 use super::clusters::DeclaredClusters;
-use super::mirror_options::MirrorOptions;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
 use super::reader::{FindingText, Section, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
@@ -43,7 +41,7 @@ pub(crate) enum SourcePlan {
     File(Arc<file::FilePlan>),
     Http(Arc<http::HttpPlan>),
     Mqtt(Arc<mqtt::MqttPlan>),
-    PostgresCdc(Arc<CaptureSettings>, Arc<CaptureOptions>),
+    PostgresCdc(Arc<CaptureSettings>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
     RoutedMirror(Arc<iggy_routed::RoutedMirrorPlan>),
@@ -100,19 +98,16 @@ struct SourceTable<'a> {
 #[derive(Default)]
 pub(super) struct DeclaredSources {
     pub mirrors: Vec<Arc<MirrorPlan>>,
-    pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// Every readable entry of every `include`, for the checks across sources.
     pub edges: Vec<iggy::Edge>,
     /// The dotted path and the byte offset of each mirror's table.
     pub mirror_places: BTreeMap<SourceKey, (String, usize)>,
-    pub imports: BTreeMap<SourceKey, PathBuf>,
     pub routed: Vec<LocatedRouted>,
 }
 
 impl DeclaredSources {
-    fn add_mirror(&mut self, section: &Section<'_>, plan: MirrorPlan, options: MirrorOptions) {
+    fn add_mirror(&mut self, section: &Section<'_>, plan: MirrorPlan) {
         self.mirror_places.insert(plan.key.clone(), (section.path().to_owned(), section.at()));
-        self.mirror_options.insert(plan.key.clone(), Arc::new(options));
         self.mirrors.push(Arc::new(plan));
     }
 }
@@ -165,14 +160,15 @@ pub(super) fn read(
             continue;
         }
         require_kind(&section, KINDS.iter().map(|kind| kind.0));
-        sources.imports.extend(import::read(&section).map(|path| (key.into(), path)));
+        let import_state = import::read(&section);
         match section.choice("kind", &kinds).map(|kind| variant(kind, &section)) {
             Some((_, Some(_))) if rules::advice::refuse_mixed_keys(&section) => {}
             Some((kind, Some(read))) => {
                 let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
                 if let Some((mut delivery, source)) = read(&table).filter(|_| named) {
                     delivery.update_rules();
-                    let plan = RoutedPlan { kind, delivery: Arc::new(delivery), source };
+                    let plan =
+                        RoutedPlan { kind, delivery: Arc::new(delivery), source, import_state };
                     super::transforms::lint::warn(&section, &plan);
                     rules::lint::check(&section, &plan);
                     let path = section.path().to_owned();
@@ -184,9 +180,9 @@ pub(super) fn read(
             None if section.has("kind") => {}
             Some((_, None)) | None => {
                 let read = iggy::read(key, &section, clusters, &mut sources.edges);
-                let Some((plan, options)) = read.filter(|_| named) else { continue };
-                import::check_mirror(&section, &plan, &options);
-                sources.add_mirror(&section, plan, options);
+                let Some(plan) = read.filter(|_| named) else { continue };
+                import::check_mirror(&section, &plan);
+                sources.add_mirror(&section, MirrorPlan { import_state, ..plan });
             }
         }
     }

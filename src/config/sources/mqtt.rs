@@ -348,7 +348,7 @@ fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
     let holds = routing.on_missing_destination == OnMissingDestination::Error;
     let is_default = holds && !admission.has("on_missing_destination");
     if is_default && has_dead_letters {
-        delivery.dead_letters_unmatched = true;
+        routing.on_missing_destination = OnMissingDestination::DeadLetter;
         admission.record_default("on_missing_destination", "dead_letter");
     } else if is_default {
         routing.on_missing_destination = OnMissingDestination::Drop;

@@ -7,13 +7,13 @@ use super::{SourcePlan, SourceTable, delivery, policy};
 use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::exclusions::{PATTERN_RULES, as_pattern, looks_like_regex};
-use crate::config::postgres::{ConnInfoError, PostgresPlan};
+use crate::config::postgres::{ConnInfoError, PostgresPlan, TargetSession};
 use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
     CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    TableName, TableSelection, capture_options,
+    TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -30,21 +30,32 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let operations = read_operations(section, dialect != Dialect::Own);
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
-    let options = capture_options::read(section);
+    let has_initial_snapshot = policy(section, "snapshot", &[("never", false), ("initial", true)]);
+    let max_repair_bytes = read_max_repair_bytes(section, has_initial_snapshot);
+    let keeps_removed_partitions =
+        policy(section, "on_partition_removed", &[("repair", false), ("keep_rows", true)]);
+    let snapshot_exclude = read_patterns(section, "snapshot_exclude");
+    let failover = section.boolean_or("failover", false);
+    let message_prefixes = prefixes::read(section);
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
     let binary = binary && !reads_text(section, &delivery, envelope.as_ref());
     section.record("binary", Used::Value(binary.into()));
     delivery.has_columns_in_payload = !matches!(envelope, Some(EnvelopePlan::Column { .. }));
     delivery.template = template::read(section, tables.as_ref()?);
     delivery.update_rules();
-    prefixes::route(section, &mut delivery, &options.message_prefixes);
+    prefixes::route(section, &mut delivery, &message_prefixes);
     delivery.changes = changes::read(section, &delivery, envelope.as_ref()?, operations?);
     moves::check_operations(section, &delivery, operations?);
     let tables = resolve_any_schema(section, tables?, decoder, &delivery.columns);
     let (slot, publication) = names?;
+    let mut postgres = postgres?;
+    // A failover slot can be read only on a primary, so its capture passes over the standbys.
+    if failover && postgres.target == TargetSession::Any {
+        postgres.target = TargetSession::Primary;
+    }
     let capture = CaptureSettings {
         key: key.into(),
-        postgres: Arc::new(options.restrict_hosts(postgres?)),
+        postgres: Arc::new(postgres),
         slot,
         publication,
         tables,
@@ -57,8 +68,28 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         numeric_as_string: read_numeric_as_string(section),
         operations: operations?,
         routing: delivery.routing.clone(),
+        has_initial_snapshot,
+        snapshot_exclude,
+        max_repair_bytes,
+        keeps_removed_partitions,
+        failover,
+        message_prefixes,
+        lease: None,
     };
-    Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
+    Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
+}
+
+fn read_max_repair_bytes(section: &Section<'_>, has_initial_snapshot: bool) -> Option<u64> {
+    let limit = section.size("max_repair_bytes")?;
+    let has_row_headers = section.value("row_headers").and_then(|it| it.get_ref().as_bool());
+    let decoder = section.value("decoder").and_then(|it| it.get_ref().as_str());
+    if has_initial_snapshot && has_row_headers == Some(true) && decoder != Some("test_decoding") {
+        return Some(limit);
+    }
+    let expected = "snapshot = \"initial\" and row_headers = true, with the decoder pgoutput";
+    let advice = "set those keys, or remove max_repair_bytes";
+    section.warn("max_repair_bytes", words("it is ignored", expected, advice));
+    None
 }
 
 /// Refuses an entry `*.name` next to a list of columns that covers only one of its tables. With

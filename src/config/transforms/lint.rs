@@ -18,7 +18,7 @@ const DEBEZIUM_KEYS: [&str; 8] =
 /// Every warning about the transforms of the source `section`.
 pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
-    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    let has_messages = plan.capture().is_some_and(|it| !it.message_prefixes.is_empty());
     let is_debezium = plan.delivery.dialect == Dialect::Debezium;
     // The top-level keys that the next transform sees, while they are known.
     let mut keys = record_keys(plan);
@@ -33,7 +33,7 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
             Transform::Split(path) if path.is_empty() => warn_of_order(&table, previous),
             _ => warn_of_selectors(&table, transform, plan),
         }
-        if keys.is_some() && plan.capture_options().is_some() {
+        if keys.is_some() && plan.capture().is_some() {
             let images = if is_debezium { ["after", "before"] } else { ["data", "old_data"] };
             warn_of_old_row(&table, transform, images);
         }
@@ -79,7 +79,7 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
 pub(in crate::config) fn record_keys(plan: &RoutedPlan) -> Option<Vec<&'static str>> {
     let rows = plan.rows().filter(|rows| matches!(rows.envelope, EnvelopePlan::Record))?;
     // The payload of a logical message has keys of its own.
-    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    let has_messages = plan.capture().is_some_and(|it| !it.message_prefixes.is_empty());
     (!has_messages).then(|| match rows.dialect {
         Dialect::Debezium => DEBEZIUM_KEYS.to_vec(),
         Dialect::Own if !rows.include_metadata => RECORD_KEYS[3..].to_vec(),

@@ -21,7 +21,7 @@ use super::Control;
 use super::discovery::is_same_cluster;
 use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::batch::{SourceKey, TopicName};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config};
+use crate::config::{ClusterPlan, Config, OnBadRecord};
 use crate::shard::driver::notify::Latch;
 use crate::status::dead_letters::LetterCount;
 
@@ -39,8 +39,8 @@ pub(crate) fn letter_writers<'c>(
     topic: &TopicName,
 ) -> Vec<&'c SourceKey> {
     let mirrors = config.mirrors.iter().filter(|plan| {
-        let policy = &config.mirror_options(&plan.key).on_bad_record;
-        matches!(policy, BadRecordPolicy::DeadLetter(own) if own == topic)
+        let policy = &plan.on_bad_record;
+        matches!(policy, OnBadRecord::DeadLetter(own) if own == topic)
     });
     let routed = config.routed.iter().map(|plan| &plan.delivery);
     let routed = routed.filter(|plan| plan.routing.admission.dead_letter.as_ref() == Some(topic));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::saved_topics;
 use crate::batch::{SourceKey, TopicName};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config, MirrorPlan, TopicPlan, same_address};
+use crate::config::{ClusterPlan, Config, MirrorPlan, OnBadRecord, TopicPlan, same_address};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 
@@ -38,8 +38,7 @@ impl Destinations {
             for topic in &plan.topics {
                 self.insert(&plan.to, &topic.downstream, &plan.key, Some(&topic.upstream));
             }
-            let options = config.mirror_options(&plan.key);
-            if let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record {
+            if let OnBadRecord::DeadLetter(topic) = &plan.on_bad_record {
                 self.insert(&plan.to, topic, &plan.key, None);
             }
         }
@@ -53,7 +52,7 @@ impl Destinations {
 
     fn claim_saved(&mut self, config: &Config, files: &StateFiles) {
         for plan in &config.mirrors {
-            let selection = &config.mirror_options(&plan.key).selection;
+            let selection = &plan.selection;
             let entries = newest_feeds(files.usable().filter(|file| file.source == plan.key));
             for topic in saved_topics(plan, selection, &entries, &files.control(&plan.key)) {
                 // The source reports the conflict when it claims the topic itself.

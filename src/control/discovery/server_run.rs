@@ -6,7 +6,7 @@ use iggy_binary_protocol::responses::system::get_stats::StatsResponse;
 use twox_hash::XxHash3_64;
 
 use crate::admin_client::ClusterAdmin;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerRun {
@@ -19,8 +19,8 @@ impl ServerRun {
     /// The server's statistics name its process, if the user may read them. Otherwise the id is
     /// `unique`, so that each connection counts as another run.
     pub async fn identify(upstream: &impl ClusterAdmin, unique: u64) -> Option<ServerRun> {
-        let id = match upstream.attempt(&Call::Stats).await {
-            Ok(Answer::QueryBody(statistics)) => process_hash(&statistics),
+        let id = match upstream.attempt(&Request::Stats).await {
+            Ok(Reply::QueryBody(statistics)) => process_hash(&statistics),
             _ => None,
         };
         Some(ServerRun { connection: upstream.connection()?, id: id.unwrap_or(unique) })

@@ -9,7 +9,6 @@ use crate::admin_client::ClusterAdmin;
 use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::config::{Config, SystemSecrets};
 use crate::control::provision::{Output, Provisioner, Side, next_request};
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
 use crate::shard::event::{CallError, Failure};
 use crate::statefile::StateFiles;
@@ -57,9 +56,9 @@ impl Upstream {
         run_by_round_trips(&[&admin], listing.refresh(&admin), |calls| {
             self.round_trips += 1;
             for (_, queued) in calls {
-                let Call::Plain(request) = &queued.call else { panic!("{:?}", queued.call) };
+                let request = &queued.call;
                 let reply = self.answer(request);
-                queued.answer(reply.map(Answer::Plain));
+                queued.answer(reply);
             }
         })
     }
@@ -117,8 +116,7 @@ struct Rig {
 impl Rig {
     fn new(config: &Config) -> Rig {
         let plan = config.mirrors.iter().find(|it| &*it.key == "m").unwrap().clone();
-        let options = config.mirror_options("m");
-        let discovery = Discovery::new(at(0), plan, &options.selection, 1).unwrap();
+        let discovery = Discovery::new(at(0), plan.clone(), &plan.selection, 1).unwrap();
         let destinations = Destinations::new(config, &StateFiles::default());
         Rig { discovery, destinations, seconds: 0 }
     }
@@ -265,11 +263,9 @@ struct Daemon {
 impl Daemon {
     fn start(now: Now, file: &ControlState) -> Daemon {
         let config = config("b", &format!("{ALL}initial_offset = \"latest\""));
-        let options = config.mirror_options("m");
-        let mut machine =
-            Provisioner::new(now, (config.mirrors[0].clone(), &options), &[], file, 1);
+        let mut machine = Provisioner::new(now, config.mirrors[0].clone(), &[], file, 1);
         let mut destinations = Destinations::default();
-        machine.discover(now, &options.selection, &[], &mut destinations, 1);
+        machine.discover(now, &config.mirrors[0].selection, &[], &mut destinations, 1);
         Daemon { machine, destinations }
     }
 
@@ -285,7 +281,7 @@ impl Daemon {
                 (_, Request::Topic { topic, .. }) => Ok(Reply::Topic(Some(info(topic, 7)))),
                 _ => Ok(Reply::Cluster(Vec::new())),
             };
-            self.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
+            self.machine.handle_answer(now, &topic, answer);
         }
         let names: Vec<_> = self.machine.topics().map(|it| it.upstream.to_string()).collect();
         let feed = |output| match output {
@@ -341,9 +337,9 @@ impl ClusterAdmin for Connected {
         &self.2
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
-        let Call::Plain(request) = call else { return Ok(Answer::Done) };
-        self.0.borrow_mut().answer(request).map(Answer::Plain).map_err(Into::into)
+    async fn attempt(&self, call: &Request) -> Result<Reply, CallError> {
+        let request = call else { return Ok(Reply::Done) };
+        self.0.borrow_mut().answer(request).map_err(Into::into)
     }
 
     async fn sleep(&self, _: std::time::Duration) {}
@@ -357,7 +353,7 @@ impl ClusterAdmin for Connected {
 
 #[test]
 fn a_new_connection_is_another_server_run_and_lists_even_the_streams_that_look_unchanged() {
-    let mut listing = TopicListing::new(config("b", ALL).mirror_options("m").selection.clone());
+    let mut listing = TopicListing::new((*config("b", ALL).mirrors[0].selection).clone());
     // The connection, a random number, the topics' first creation time and the expected run.
     for (connection, unique, first, run) in [(1, 7, 100, 7), (1, 8, 100, 7), (2, 9, 200, 9)] {
         let topics = (0..40).map(|number| (name(&format!("s{number}/t")), first + number));

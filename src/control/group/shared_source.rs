@@ -10,7 +10,7 @@ use super::marker;
 use super::probe::LoginProbe;
 use crate::batch::{Direction, SourceKey};
 use crate::config::direction::{self, Reversal};
-use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan, SourcePlan};
+use crate::config::{MirrorPlan, Partitions, RoutedPlan, SourcePlan};
 use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::requests::ReopenCommand;
@@ -29,7 +29,7 @@ use crate::workers::Workers;
 /// How the source runs when it is this member's turn.
 pub(in crate::control) enum SharedPlan {
     /// With the placement and the number of its first topic.
-    Mirror(Arc<MirrorPlan>, Arc<MirrorOptions>, (Placement, usize)),
+    Mirror(Arc<MirrorPlan>, (Placement, usize)),
     Routed {
         plan: RoutedPlan,
         shard: u16,
@@ -136,7 +136,7 @@ impl SharedSource {
             LocalState::Own(record::split(key, files)?, hold)
         };
         let topics = match &self.plan {
-            SharedPlan::Mirror(plan, options, _) => Some(topics(plan, options.clone())),
+            SharedPlan::Mirror(plan, _) => Some(topics(plan)),
             SharedPlan::Routed { .. } => None,
         };
         let mut offer = Offer::new(key.clone(), digest, topics, local);
@@ -159,7 +159,7 @@ impl SharedSource {
         self.mark(control, is_superseded).map_err(|error| {
             (reason::START_FAILED, format!("state_dir cannot be marked as a cache: {error}"))
         })?;
-        let SharedPlan::Mirror(plan, options, place) = &self.plan else { return Ok(()) };
+        let SharedPlan::Mirror(plan, place) = &self.plan else { return Ok(()) };
         if let Some(wanted) = view.header(&self.key).and_then(|it| it.direction.as_ref()) {
             self.save_direction(control, wanted).map_err(|error| {
                 (
@@ -167,7 +167,7 @@ impl SharedSource {
                     format!("the direction cannot be saved in state_dir: {error}"),
                 )
             })?;
-            if Reversal::between(&direction::of(plan, options), wanted).is_some() {
+            if Reversal::between(&direction::of(plan), wanted).is_some() {
                 let source = self.key.clone();
                 let reply = Box::new(drop);
                 control.requests.push(ReopenCommand { source, purpose: Reopen::Reverse, reply });
@@ -186,7 +186,7 @@ impl SharedSource {
         refuse_routed_entries(&files).map_err(unreadable)?;
         let feeds = all.file.map(|file| file.feeds).unwrap_or_default();
         let saved = SavedSource { feeds, generation: self.generation, ..SavedSource::default() };
-        let source = provision::task::MirrorTask::new(plan.clone(), options.clone(), *place);
+        let source = provision::task::MirrorTask::new(plan.clone(), *place);
         let source = Rc::new(source.shared(self.generation));
         let held = view.header(&self.key).map(|header| header.topics.clone());
         source.hold_topics(control, held.unwrap_or_default());
@@ -239,8 +239,8 @@ impl SharedSource {
         else {
             return Ok(());
         };
-        if let SourcePlan::PostgresCdc(_, options) = &mut plan.source {
-            Arc::make_mut(options).lease = Some(lease);
+        if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
+            Arc::make_mut(capture).lease = Some(lease);
         }
         let mut files = StateFiles::default();
         record.add_to(&self.key, &mut files);
@@ -257,11 +257,12 @@ impl SharedSource {
     }
 }
 
-fn topics(plan: &MirrorPlan, options: Arc<MirrorOptions>) -> TopicFilter {
+fn topics(plan: &MirrorPlan) -> TopicFilter {
     let listed = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
     let listed: std::collections::BTreeMap<_, _> = listed.collect();
+    let selection = plan.selection.clone();
     Box::new(move |(upstream, downstream)| match listed.get(upstream) {
         Some(listed) => listed == downstream,
-        None => options.selection.matching(upstream).is_some_and(|it| it.downstream == *downstream),
+        None => selection.matching(upstream).is_some_and(|it| it.downstream == *downstream),
     })
 }

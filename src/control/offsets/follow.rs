@@ -11,7 +11,8 @@ use super::pass::PassInterruption;
 use super::receipts::{OffsetKey, Offsets, ReceiptChanges, Receipts};
 use crate::admin_client::{AdminError, ClusterAdmin};
 use crate::batch::{TopicName, target};
-use crate::iggy_wire::management::{Call, Consumer};
+use crate::iggy_wire::Request;
+use crate::iggy_wire::management::Consumer;
 
 /// The pause before upstream is asked again about something that it does not show.
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(250);
@@ -89,7 +90,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         let TopicName { stream, topic } = self.topic.downstream.clone();
         let delete = async {
             let destination = pass.scope.destination;
-            let deleted = destination.attempt(&Call::DeleteGroup { stream, topic, group }).await;
+            let deleted = destination.attempt(&Request::DeleteGroup { stream, topic, group }).await;
             deleted.map_err(|error| AdminError::new(destination.key(), error))
         };
         pass.request(delete).await?;

@@ -16,8 +16,8 @@ use crate::admin_client::{AdminError, BUSY_PAUSES, ClusterAdmin, MAX_IN_FLIGHT, 
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::TopicInfo;
-use crate::iggy_wire::management::{Call, Consumer};
+use crate::iggy_wire::management::Consumer;
+use crate::iggy_wire::{Request, TopicInfo};
 
 /// The groups that are synced at once where joins and leaves go one after another. A real consumer
 /// that joins meanwhile shares its partitions with us, so no leave may wait behind many joins.
@@ -296,7 +296,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         let WantedOffset { partition, offset, is_external, .. } = wanted;
         let consumer = self.report.consumer.of_kind(is_external);
         let destination = self.pass.scope.destination;
-        let store = Call::StoreOffset { stream, topic, consumer, partition, offset };
+        let store = Request::StoreOffset { stream, topic, consumer, partition, offset };
         let stored = destination.attempt(&store).await;
         stored.map(drop).map_err(|error| AdminError::new(destination.key(), error))
     }

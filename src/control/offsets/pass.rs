@@ -22,8 +22,7 @@ use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin, MAX_IN_FLIG
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::ServerError;
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{Request, ServerError};
 
 /// The refusals that mean that there is no such group.
 const NO_SUCH_GROUP: [u32; 2] = [5000, 5003];
@@ -161,7 +160,7 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
         name: &str,
     ) -> Result<(), PassInterruption> {
         let TopicName { stream, topic } = topic.clone();
-        let create = Call::CreateGroup { stream, topic, group: name.into() };
+        let create = Request::CreateGroup { stream, topic, group: name.into() };
         match self.request(self.scope.destination.call(&create)).await {
             Err(PassInterruption::Failed(error))
                 if error.refusal().is_some_and(ServerError::is_exists) =>
@@ -182,7 +181,7 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
             |error: ServerError| error.is_not_found() || NO_SUCH_GROUP.contains(&error.code);
         let deleted = self.request_each(names, async |name| {
             let TopicName { stream, topic } = topic.clone();
-            let delete = Call::DeleteGroup { stream, topic, group: name.as_str().into() };
+            let delete = Request::DeleteGroup { stream, topic, group: name.as_str().into() };
             match self.scope.destination.call(&delete).await {
                 Err(error) if error.refusal().is_some_and(is_gone) => Ok(()),
                 deleted => deleted.map(drop),
@@ -196,7 +195,7 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
         let JoinedGroup { topic: TopicName { stream, topic }, group } = membership.clone();
         let join = async {
             self.memory.joined.borrow_mut().insert(membership.clone());
-            self.scope.destination.call(&Call::JoinGroup { stream, topic, group }).await
+            self.scope.destination.call(&Request::JoinGroup { stream, topic, group }).await
         };
         self.request(join).await.map(drop)
     }
@@ -208,7 +207,7 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
             return;
         }
         let JoinedGroup { topic: TopicName { stream, topic }, group } = membership.clone();
-        let left = self.scope.destination.call(&Call::LeaveGroup { stream, topic, group }).await;
+        let left = self.scope.destination.call(&Request::LeaveGroup { stream, topic, group }).await;
         let is_no_member = |error: &AdminError| {
             error.refusal().is_some_and(|error| {
                 // A user without the grant has not joined either.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Copies, OffsetSyncRounds, Rules, SyncScope};
 use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::batch::SourceKey;
-use crate::config::{MirrorOptions, TopicPlan};
+use crate::config::{MirrorPlan, TopicPlan};
 use crate::control::{Control, provision, readiness};
 use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::readiness::RepeatedCheck;
@@ -27,14 +27,14 @@ pub(in crate::control) struct OffsetSync {
 
 impl OffsetSync {
     /// `None` if the mirror does not sync offsets.
-    pub fn new(options: &MirrorOptions) -> Option<OffsetSync> {
+    pub fn new(plan: &MirrorPlan) -> Option<OffsetSync> {
         let rules =
-            Rules { follows: options.follows_history, awaits_copies: true, ..Rules::default() };
-        let rules = rules.with_standalone(&options.standalone_consumers);
+            Rules { follows: plan.follows_history(), awaits_copies: true, ..Rules::default() };
+        let rules = rules.with_standalone(&plan.standalone_consumers);
         Some(OffsetSync {
             copies: RefCell::default(),
             rounds: OffsetSyncRounds::new(rules),
-            interval: options.sync_consumer_offsets?,
+            interval: plan.sync_consumer_offsets?,
             needs_logout: Cell::new(false),
         })
     }

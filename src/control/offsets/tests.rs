@@ -11,14 +11,14 @@ use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::batch::{MAX_PIECES, OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::management::{Answer, Call, GroupInfo};
+use crate::iggy_wire::management::GroupInfo;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::shard::event::{CallError, Failure};
 use crate::time::Now;
 
 mod following;
 
-type Ending = Result<Answer, CallError>;
+type Ending = Result<Reply, CallError>;
 
 const SIDES: [Side; 2] = [Side::Upstream, Side::Downstream];
 
@@ -106,7 +106,7 @@ struct Group {
 struct Servers {
     groups: [BTreeMap<String, Group>; 2],
     is_replaced: [bool; 2],
-    calls: Vec<(Side, Call)>,
+    calls: Vec<(Side, Request)>,
 }
 
 fn refused(code: u32) -> Ending {
@@ -125,7 +125,7 @@ impl Servers {
         self.groups[side as usize].entry("g".into()).or_default()
     }
 
-    fn answer(&mut self, side: Side, call: Call) -> Ending {
+    fn answer(&mut self, side: Side, call: Request) -> Ending {
         self.calls.push((side, call.clone()));
         let info = |(name, it): (&String, &Group)| GroupInfo {
             name: name.clone(),
@@ -133,25 +133,25 @@ impl Servers {
             may_be_external: false,
         };
         match call {
-            Call::Groups { .. } => {
-                return Ok(Answer::Groups(self.groups[side as usize].iter().map(info).collect()));
+            Request::Groups { .. } => {
+                return Ok(Reply::Groups(self.groups[side as usize].iter().map(info).collect()));
             }
-            Call::Offset { .. } => return Ok(Answer::Offset(self.g(side).offset)),
-            Call::Plain(Request::Topic { .. }) => {
+            Request::Offset { .. } => return Ok(Reply::Offset(self.g(side).offset)),
+            Request::Topic { .. } => {
                 let created_at = 1 + u64::from(self.is_replaced[side as usize]);
-                return Ok(Answer::Plain(Reply::Topic(Some(topic_info(created_at)))));
+                return Ok(Reply::Topic(Some(topic_info(created_at))));
             }
-            Call::CreateGroup { group, .. } => {
+            Request::CreateGroup { group, .. } => {
                 self.groups[side as usize].entry(group.to_string()).or_default();
             }
-            Call::DeleteGroup { group, .. } => _ = self.groups[side as usize].remove(&*group),
-            Call::JoinGroup { .. } => self.g(side).is_joined = true,
-            Call::LeaveGroup { .. } => self.g(side).is_joined = false,
-            Call::StoreOffset { .. } if !self.g(side).is_joined => return refused(5009),
-            Call::StoreOffset { offset, .. } => self.g(side).offset = offset,
+            Request::DeleteGroup { group, .. } => _ = self.groups[side as usize].remove(&*group),
+            Request::JoinGroup { .. } => self.g(side).is_joined = true,
+            Request::LeaveGroup { .. } => self.g(side).is_joined = false,
+            Request::StoreOffset { .. } if !self.g(side).is_joined => return refused(5009),
+            Request::StoreOffset { offset, .. } => self.g(side).offset = offset,
             other => panic!("{other:?}"),
         }
-        Ok(Answer::Done)
+        Ok(Reply::Done)
     }
 
     /// Runs `work` against the servers. `before` sees each call first, and may answer it. The work
@@ -161,7 +161,7 @@ impl Servers {
         copies: &RefCell<Copies>,
         cancel_at: usize,
         work: impl AsyncFnOnce(&SyncScope<'_, QueuedAdmin>) -> T,
-        mut before: impl FnMut(&mut Servers, Side, &Call) -> Option<Ending>,
+        mut before: impl FnMut(&mut Servers, Side, &Request) -> Option<Ending>,
     ) -> T {
         let [upstream, destination] = &["east", "west"].map(QueuedAdmin::new);
         let answered = Cell::new(0);
@@ -182,7 +182,7 @@ impl Servers {
     fn pass(
         &mut self,
         is_dry: bool,
-        mut before: impl FnMut(&mut Servers, &Call) -> Option<Ending>,
+        mut before: impl FnMut(&mut Servers, &Request) -> Option<Ending>,
     ) -> Report {
         let rules = Rules { is_dry, ..Rules::default() };
         let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
@@ -296,7 +296,7 @@ fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
         let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
         servers.serve(&copies, usize::MAX, round, |servers, side, call| {
             let is_lost = servers.calls.len() == moment;
-            if is_lost && matches!(call, Call::LeaveGroup { .. }) {
+            if is_lost && matches!(call, Request::LeaveGroup { .. }) {
                 servers.calls.push((side, call.clone()));
             } else if is_lost {
                 let _ = servers.answer(side, call.clone());
@@ -414,7 +414,7 @@ fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
         let mut servers = Servers::new();
         let mut left = refusals;
         let report = servers.pass(false, |_, call| {
-            let is_refused = matches!(call, Call::StoreOffset { .. }) && left > 0;
+            let is_refused = matches!(call, Request::StoreOffset { .. }) && left > 0;
             left -= u32::from(is_refused);
             is_refused.then(|| refused([57, 58, 5009][left as usize % 3]))
         });
@@ -456,34 +456,34 @@ fn large_pass(cancel_after: usize) -> (Report, usize) {
         round_trips.set(round_trips.get() + calls.len().div_ceil(MAX_IN_FLIGHT));
         let mut offsets_in_flight = BTreeSet::new();
         for (side, queued) in calls {
-            if let Call::Offset { topic, consumer, partition, .. }
-            | Call::StoreOffset { topic, consumer, partition, .. } = &queued.call
+            if let Request::Offset { topic, consumer, partition, .. }
+            | Request::StoreOffset { topic, consumer, partition, .. } = &queued.call
             {
                 assert!(offsets_in_flight.insert((topic.clone(), consumer.name(), *partition)));
             }
             let answer = match queued.call.clone() {
-                Call::Groups { topic, .. } => {
+                Request::Groups { topic, .. } => {
                     let group = |number| {
                         let name = format!("g{number}");
                         let is_joined = joined.contains(&(topic.clone(), name.as_str().into()));
                         GroupInfo { name, members: is_joined.into(), may_be_external: false }
                     };
-                    Answer::Groups((0..5).map(group).collect())
+                    Reply::Groups((0..5).map(group).collect())
                 }
-                Call::Offset { .. } => Answer::Offset((side == 0).then_some(4)),
-                Call::Plain(_) => {
+                Request::Offset { .. } => Reply::Offset((side == 0).then_some(4)),
+                Request::Topic { .. } => {
                     let info = TopicInfo { partitions_count: 12, ..topic_info(1) };
-                    Answer::Plain(Reply::Topic(Some(info)))
+                    Reply::Topic(Some(info))
                 }
-                Call::JoinGroup { topic, group, .. } => {
+                Request::JoinGroup { topic, group, .. } => {
                     assert!(joined.insert((topic, group)));
-                    Answer::Done
+                    Reply::Done
                 }
-                Call::LeaveGroup { topic, group, .. } => {
+                Request::LeaveGroup { topic, group, .. } => {
                     assert!(joined.remove(&(topic, group)));
-                    Answer::Done
+                    Reply::Done
                 }
-                _ => Answer::Done,
+                _ => Reply::Done,
             };
             queued.answer(Ok(answer));
         }

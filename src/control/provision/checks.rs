@@ -14,9 +14,8 @@ use super::records::ControlRecords;
 use super::start_time::{StartQuery, StartTimeProgress};
 use super::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
 use crate::batch::SourceKey;
-use crate::config::{MirrorOptions, MirrorPlan, OnHistoryChanged, TopicPlan};
+use crate::config::{MirrorPlan, OnHistoryChanged, TopicPlan};
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::shard::snapshot::SourceFinding;
@@ -72,7 +71,6 @@ struct MarkWait {
 /// What the checks of all topics share.
 pub(super) struct Checks {
     plan: Arc<MirrorPlan>,
-    sync_topic_options: Option<bool>,
     /// Whether the feeds continue with a topic that has replaced theirs.
     copies_successors: bool,
     /// The topics that have waited for a mark and have no feeds yet.
@@ -87,12 +85,10 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    pub fn new(plan: Arc<MirrorPlan>, options: &MirrorOptions) -> Checks {
+    pub fn new(plan: Arc<MirrorPlan>) -> Checks {
         Checks {
-            copies_successors: options.follows_history
-                || plan.on_history_changed == OnHistoryChanged::Restart,
+            copies_successors: plan.on_history_changed != OnHistoryChanged::Fail,
             plan,
-            sync_topic_options: options.sync_topic_options,
             held: BTreeMap::new(),
             unused: BTreeSet::new(),
             skipped: TopicNotes::new(reason::COPY_SKIPPED),
@@ -298,7 +294,7 @@ impl Checks {
         let saved = Some(topic.saved_upstream).filter(|created_at| *created_at != 0);
         let copied = saved.or(topic.checks.first_seen.map(|(created_at, _)| created_at));
         let is_replaced = copied != topic.upstream.as_ref().map(|info| info.created_at);
-        if !self.sync_topic_options.unwrap_or(topic.is_discovered) {
+        if !self.plan.sync_topic_options.unwrap_or(topic.is_discovered) {
             Some("sync_topic_options is off")
         } else if is_replaced && !self.copies_successors {
             Some("the upstream topic was replaced")
@@ -316,7 +312,7 @@ impl Checks {
         now: Now,
         topic: &mut ProvisionedTopic,
         records: &mut ControlRecords,
-        (answer, silent): (Result<Answer, Failure>, Reason),
+        (answer, silent): (Result<Reply, Failure>, Reason),
     ) -> Option<CheckOutcome> {
         match (topic.step, answer) {
             (ProvisionStep::UpdateOption, answer) => {
@@ -326,7 +322,7 @@ impl Checks {
             (ProvisionStep::LoopGuard(step), answer) => {
                 self.handle_loop_guard(topic, step, answer, silent)
             }
-            (ProvisionStep::FindStart(query), Ok(Answer::Offset(first))) => {
+            (ProvisionStep::FindStart(query), Ok(Reply::Offset(first))) => {
                 match query.handle_answer(first) {
                     StartTimeProgress::Ask(query) => {
                         Some(CheckOutcome::Ask(ProvisionStep::FindStart(query)))
@@ -348,7 +344,7 @@ impl Checks {
             // The feed reports a partition that cannot be polled.
             (ProvisionStep::DateStart { partition, .. }, answer) => {
                 let time = match answer {
-                    Ok(Answer::Plain(Reply::Polled(polled))) => polled.first_appended_at(),
+                    Ok(Reply::Polled(polled)) => polled.first_appended_at(),
                     _ => None,
                 };
                 records.date_start(&topic.name, partition, time);
@@ -362,18 +358,18 @@ impl Checks {
         &mut self,
         topic: &mut ProvisionedTopic,
         step: LoopGuardStep,
-        answer: Result<Answer, Failure>,
+        answer: Result<Reply, Failure>,
         silent: Reason,
     ) -> Option<CheckOutcome> {
         let answer = answer.or_else(|failure| match (step, refusal(&failure)) {
-            (LoopGuardStep::Mark, Some(error)) if error.is_exists() => Ok(Answer::Done),
+            (LoopGuardStep::Mark, Some(error)) if error.is_exists() => Ok(Reply::Done),
             (LoopGuardStep::Withdraw | LoopGuardStep::TurnAround, Some(error))
                 if NO_SUCH_GROUP.contains(&error.code) =>
             {
-                Ok(Answer::Done)
+                Ok(Reply::Done)
             }
             (LoopGuardStep::ReadMarks, Some(error)) if error.is_not_found() => {
-                Ok(Answer::Groups(Vec::new()))
+                Ok(Reply::Groups(Vec::new()))
             }
             _ => Err(failure),
         });

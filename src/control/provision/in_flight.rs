@@ -45,11 +45,6 @@ impl TopicRequests {
         self.0.values().any(|request| request.is_first_sight)
     }
 
-    /// The index of the topic of a host that makes one request at a time.
-    pub fn only_topic(&self) -> Option<usize> {
-        self.0.keys().next().copied()
-    }
-
     /// The share of [`MAX_CREATED_PARTITIONS`] that the topic's step takes, if that much is free.
     pub fn room_for(&self, topic: &ProvisionedTopic) -> Option<u32> {
         let wanted = match topic.step {

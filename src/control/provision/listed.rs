@@ -23,7 +23,7 @@ impl Provisioner {
         let mut listing = self.active_discovery()?.poll_listing(now)?;
         // A rename changes no count, so only a new listing shows it.
         let may_wait = |name: &TopicName| {
-            !self.rounds.follows_history && copies_of(&self.topics, name).next().is_some()
+            !self.rounds.plan.follows_history() && copies_of(&self.topics, name).next().is_some()
         };
         for (stream, valid_at, topics) in self.watched.current_listings(now, may_wait) {
             self.discovery.as_mut()?.antedate_pass(valid_at);
@@ -52,7 +52,7 @@ impl Provisioner {
     /// Whether upstream is listed regularly. A source that follows history does so during a pause
     /// too, because a topic may come and go before the pause ends.
     pub(super) fn lists_now(&self) -> bool {
-        self.paused.is_none() || (self.rounds.follows_history && !self.is_cut_over)
+        self.paused.is_none() || (self.rounds.plan.follows_history() && !self.is_cut_over)
     }
 
     /// What the latest listing shows under this name.

@@ -22,7 +22,6 @@ use super::Side;
 use super::mark::{self, Origin};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::time::Millis;
 
@@ -207,15 +206,17 @@ impl LoopGuard {
         })
     }
 
-    pub fn call(&self, step: LoopGuardStep, name: &TopicPlan) -> Call {
+    pub fn call(&self, step: LoopGuardStep, name: &TopicPlan) -> Request {
         let TopicName { stream, topic } = self.target(step, name);
         let group = self.subject.as_ref().map_or("", Origin::group).into();
         match step {
-            LoopGuardStep::ReadOrigins | LoopGuardStep::ReadMarks => Call::Groups { stream, topic },
-            LoopGuardStep::FindOrigin => Call::Plain(Request::Topic { stream, topic }),
-            LoopGuardStep::Mark => Call::CreateGroup { stream, topic, group },
+            LoopGuardStep::ReadOrigins | LoopGuardStep::ReadMarks => {
+                Request::Groups { stream, topic }
+            }
+            LoopGuardStep::FindOrigin => Request::Topic { stream, topic },
+            LoopGuardStep::Mark => Request::CreateGroup { stream, topic, group },
             LoopGuardStep::Withdraw | LoopGuardStep::TurnAround => {
-                Call::DeleteGroup { stream, topic, group }
+                Request::DeleteGroup { stream, topic, group }
             }
         }
     }
@@ -240,19 +241,19 @@ impl LoopGuard {
     }
 
     /// Takes the answer to a step. Returns false if it is of another kind.
-    pub fn handle_answer(&mut self, step: LoopGuardStep, name: &TopicPlan, answer: Answer) -> bool {
+    pub fn handle_answer(&mut self, step: LoopGuardStep, name: &TopicPlan, answer: Reply) -> bool {
         match (step, answer, self.subject.take()) {
-            (LoopGuardStep::ReadOrigins, Answer::Groups(groups), _) => {
+            (LoopGuardStep::ReadOrigins, Reply::Groups(groups), _) => {
                 let all = mark::origins(groups.iter().map(|group| &*group.name));
                 let origins: BTreeSet<_> = all.into_iter().rev().take(MAX_ORIGINS).collect();
                 self.returning = self.returning.take().filter(|it| origins.contains(it));
                 self.elsewhere.retain(|it| origins.contains(it));
                 self.origins = Some(origins);
             }
-            (LoopGuardStep::ReadMarks, Answer::Groups(groups), _) => {
+            (LoopGuardStep::ReadMarks, Reply::Groups(groups), _) => {
                 self.marks = Some(mark::origins(groups.iter().map(|group| &*group.name)));
             }
-            (LoopGuardStep::FindOrigin, Answer::Plain(Reply::Topic(found)), Some(origin)) => {
+            (LoopGuardStep::FindOrigin, Reply::Topic(found), Some(origin)) => {
                 match found.zip(origin.name()) {
                     Some((info, name)) if origin.is(&name, info.created_at) => {
                         self.returning = Some(origin);
@@ -260,16 +261,16 @@ impl LoopGuard {
                     _ => self.elsewhere.extend([origin]),
                 }
             }
-            (LoopGuardStep::Mark, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::Mark, Reply::Done, Some(origin)) => {
                 self.has_added_own_mark |= origin.is(&name.upstream, self.read_at.0);
                 self.marks.get_or_insert_default().insert(origin);
                 self.origins = None;
             }
-            (LoopGuardStep::Withdraw, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::Withdraw, Reply::Done, Some(origin)) => {
                 self.marks.get_or_insert_default().remove(&origin);
                 self.has_withdrawn = origin.is(&name.upstream, self.read_at.0);
             }
-            (LoopGuardStep::TurnAround, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::TurnAround, Reply::Done, Some(origin)) => {
                 self.origins.get_or_insert_default().remove(&origin);
             }
             _ => return false,

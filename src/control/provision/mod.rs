@@ -65,11 +65,10 @@ use super::placement::discovered_number;
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::selection::Selection;
-use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
-use crate::iggy_wire::management::{Answer, Call};
+use crate::config::{MirrorPlan, OnDestinationLost, TopicPlan};
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::evidence::Evidence;
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::shard::event::{CallError, FeedSpec};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
@@ -114,12 +113,12 @@ impl Provisioner {
     /// topic is in the plan gets its feed at once.
     pub(crate) fn new(
         now: Now,
-        (plan, options): (Arc<MirrorPlan>, &MirrorOptions),
+        plan: Arc<MirrorPlan>,
         saved: &[FeedState],
         control: &ControlState,
         seed: u64,
     ) -> Provisioner {
-        let records = ControlRecords::new(control, saved, plan.initial_offset, options.start_time);
+        let records = ControlRecords::new(control, saved, plan.initial_offset, plan.start_time);
         let mut provisioner = Provisioner {
             plan: MirrorPlan { topics: Vec::new(), ..MirrorPlan::clone(&plan) },
             names: Vec::new(),
@@ -130,15 +129,14 @@ impl Provisioner {
             endings: Endings::default(),
             unproven_renames: Vec::new(),
             free_indexes: Vec::new(),
-            rounds: ProvisionRounds::new(plan.clone(), options, records, seed),
+            rounds: ProvisionRounds::new(plan.clone(), records, seed),
             due: Vec::new(),
             unseen: VecDeque::new(),
             in_flight: TopicRequests::default(),
-            watched: WatchedReplies::new(options.idle_pace, plan.discovery_interval),
+            watched: WatchedReplies::new(plan.idle_pace, plan.discovery_interval),
             paused: None,
             is_cut_over: false,
         };
-        provisioner.rounds.follows_history = options.follows_history;
         provisioner.add_topics(now, &plan.topics, saved, false);
         provisioner
     }
@@ -315,7 +313,7 @@ impl Provisioner {
                 .filter(|copy| !copy.is_held && !self.rounds.is_skipped(&copy.name));
             let found = if is_unlisted { Some(0) } else { copies.map(|it| it.added.len()).min() };
             if let Some(unfound) = found.and_then(|count| topic.partitions.get(count))
-                && !UnitSabotage::UnfoundPartitionIgnored.is_on()
+                && !Sabotage::UnfoundPartitionIgnored.is_on()
             {
                 covered_at = covered_at.min(unfound.absent_at?);
             }
@@ -573,9 +571,9 @@ impl Provisioner {
     pub(crate) fn answer_lacks_partitions(
         &self,
         topic: &TopicPlan,
-        answer: &Result<Answer, CallError>,
+        answer: &Result<Reply, CallError>,
     ) -> bool {
-        matches!(answer, Ok(Answer::Plain(reply)) if self.shows_too_few(topic, reply))
+        matches!(answer, Ok(reply) if self.shows_too_few(topic, reply))
     }
 
     fn shows_too_few(&self, topic: &TopicPlan, reply: &Reply) -> bool {
@@ -736,7 +734,7 @@ impl Provisioner {
         // The settle time must be known before a change, and before feeds that wait for one.
         let needs_settle = side == Side::Downstream || topic.step.changes_something();
         let is_roster = needs_settle && !is_retired && self.rounds.link(side).several.is_none();
-        let roster = is_roster.then_some(Call::Plain(Request::ClusterMetadata));
+        let roster = is_roster.then_some(Request::ClusterMetadata);
         let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
         self.in_flight.insert(topic, TopicRequest { is_roster, ..request });
         NextCall::Ask { topic: key, side, call }
@@ -747,7 +745,7 @@ impl Provisioner {
         &mut self,
         now: Now,
         key: &TopicPlan,
-        answer: Result<Answer, CallError>,
+        answer: Result<Reply, CallError>,
     ) {
         let Some(topic) = self.topics.get_mut(key) else { return };
         let Some(request) = self.in_flight.remove(topic) else { return };
@@ -755,10 +753,10 @@ impl Provisioner {
         let place = self.unseen.iter().position(|unseen| is_upstream && unseen == key);
         let unseen = place.and_then(|place| self.unseen.remove(place));
         // A topic whose lookup fails waits behind the others.
-        let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
+        let is_answered = matches!(answer, Ok(Reply::Topic(_)));
         self.unseen.extend(unseen.filter(|_| !is_answered));
         let lookup = match &answer {
-            Ok(Answer::Plain(Reply::Topic(info))) => Some(info.as_ref()),
+            Ok(Reply::Topic(info)) => Some(info.as_ref()),
             _ => None,
         };
         let copy = lookup.filter(|_| topic.step == ProvisionStep::FindDownstream);

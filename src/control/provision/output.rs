@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::batch::{FeedId, TopicName};
 use crate::config::{MirrorPlan, TopicPlan};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Request, TopicInfo};
 use crate::shard::event::FeedSpec;
 use crate::statefile::FeedState;
@@ -26,7 +25,7 @@ pub(crate) enum NextCall {
     Ask {
         topic: TopicPlan,
         side: Side,
-        call: Call,
+        call: Request,
     },
     /// Until this time, or until an answer arrives.
     Sleep(Millis),

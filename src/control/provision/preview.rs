@@ -7,7 +7,7 @@ use super::records::ControlRecords;
 use super::start_time::micros;
 use super::topic::ProvisionedTopic;
 use crate::commit::policy::Backoff;
-use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
+use crate::config::{MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
@@ -27,16 +27,11 @@ pub(crate) struct Preview {
 }
 
 impl Preview {
-    pub fn new(
-        plan: &MirrorPlan,
-        options: &MirrorOptions,
-        saved: &[FeedState],
-        control: &ControlState,
-    ) -> Preview {
+    pub fn new(plan: &MirrorPlan, saved: &[FeedState], control: &ControlState) -> Preview {
         Preview {
-            records: ControlRecords::new(control, saved, plan.initial_offset, options.start_time),
+            records: ControlRecords::new(control, saved, plan.initial_offset, plan.start_time),
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
-            start_time: options.start_time.map(micros),
+            start_time: plan.start_time.map(micros),
         }
     }
 

@@ -155,7 +155,8 @@ impl Provisioner {
             return false;
         }
         topic.was_copied_before_rename |= had_feeds;
-        if self.rounds.follows_history && topic.upstream.is_none() && topic.added.is_empty() {
+        if self.rounds.plan.follows_history() && topic.upstream.is_none() && topic.added.is_empty()
+        {
             topic.start_at_earliest();
             self.rounds.records.forget_start(name);
         }

@@ -11,12 +11,9 @@ use super::sharing::Sharing;
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::typos::TopicTypos;
 use super::{Notice, Output, Side, options};
-use crate::config::{
-    MirrorOptions, MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan,
-};
+use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
 use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::ingest::evidence::Evidence;
@@ -30,8 +27,6 @@ use crate::time::Now;
 /// The state that the rounds of all topics share.
 pub(super) struct ProvisionRounds {
     pub plan: Arc<MirrorPlan>,
-    /// Whether the source has `on_history_changed = "follow"`.
-    pub follows_history: bool,
     rng: fastrand::Rng,
     /// Indexed by [`Side`].
     pub links: [ClusterReachability; 2],
@@ -51,18 +46,12 @@ pub(super) struct ProvisionRounds {
 }
 
 impl ProvisionRounds {
-    pub fn new(
-        plan: Arc<MirrorPlan>,
-        options: &MirrorOptions,
-        records: ControlRecords,
-        seed: u64,
-    ) -> ProvisionRounds {
+    pub fn new(plan: Arc<MirrorPlan>, records: ControlRecords, seed: u64) -> ProvisionRounds {
         let links =
             [Side::Upstream, Side::Downstream].map(|side| ClusterReachability::new(&plan, side));
         ProvisionRounds {
-            checks: Checks::new(plan.clone(), options),
+            checks: Checks::new(plan.clone()),
             plan,
-            follows_history: false,
             rng: fastrand::Rng::with_seed(seed),
             links,
             catalogue: None,
@@ -96,7 +85,7 @@ impl ProvisionRounds {
         now: Now,
         topic: &mut ProvisionedTopic,
         is_roster: bool,
-        answer: Result<Answer, CallError>,
+        answer: Result<Reply, CallError>,
     ) {
         let side = topic.step.side() as usize;
         let link = &mut self.links[side];
@@ -110,7 +99,7 @@ impl ProvisionRounds {
         let is_lost = matches!(reply, Err(Failure::Lost));
         match reply {
             reply if is_roster => {
-                let reply = reply.map(Answer::into_reply);
+                let reply = reply;
                 if let Err(detail) = link.handle_roster(reply) {
                     self.retry(now, topic, silent, detail);
                 }
@@ -121,7 +110,7 @@ impl ProvisionRounds {
                     None => self.check(now, topic),
                 }
             }
-            Ok(answer) => self.replied(now, topic, answer.into_reply()),
+            Ok(answer) => self.replied(now, topic, answer),
             Err(Failure::Refused(code)) => self.refused(now, topic, ServerError { code }),
             Err(failure) => {
                 let detail = topic.describe(failure.to_string());
@@ -189,7 +178,7 @@ impl ProvisionRounds {
         }
         self.typos.handle_found(&topic.name.upstream);
         for row in topic.upstream.iter().flat_map(|known| &known.partitions) {
-            if self.follows_history
+            if self.plan.follows_history()
                 && info.partition(row.id).is_none_or(|it| it.created_at != row.created_at)
             {
                 self.events.push(((topic.index, row.id), MirrorEvent::PartitionChanged));
@@ -344,7 +333,8 @@ impl ProvisionRounds {
         }
         let is_balanced = self.plan.partitions == Partitions::Balanced;
         if fails_on_loss
-            && let Some(detail) = topic.lost(info, !is_old && !is_balanced, self.follows_history)
+            && let Some(detail) =
+                topic.lost(info, !is_old && !is_balanced, self.plan.follows_history())
         {
             let reason = destination_lost_reason(&self.plan);
             return self.retry(now, topic, reason, detail);
@@ -422,7 +412,7 @@ impl ProvisionRounds {
             }
         }
         let rows = topic.upstream.iter().flat_map(|info| &info.partitions);
-        let rows = rows.filter(|row| self.follows_history && row.id < partitions);
+        let rows = rows.filter(|row| self.plan.follows_history() && row.id < partitions);
         topic.supplied.extend(rows.map(|row| (row.id, row.created_at)));
         self.answer_feeds(topic, Ok(created_at));
         topic.downstream_created_at = created_at;

@@ -22,19 +22,19 @@ use super::{NewFeed, NextCall, Output, Provisioner, Sharing, Side};
 use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
-use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
+use crate::config::{MirrorPlan, TopicPlan};
 use crate::control::backlog::{self, Backlogs};
+use crate::control::bandwidth::Bandwidth;
 use crate::control::discovery::ListingResult;
 use crate::control::group::partitions::{OwnedPartitions, PartitionChange, PartitionKey};
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::offsets::{self, task::OffsetSync};
 use crate::control::partition_search::PartitionSearch;
-use crate::control::policies::Policies;
 use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome, control_file, held_topics, topic_watch};
 use crate::coordination::{Record, Unit};
-use crate::iggy_wire::management::Answer;
+use crate::iggy_wire::Reply;
 use crate::ingest::evidence::Evidence;
 use crate::ingest::watcher::TopicChange;
 use crate::shard::driver::files;
@@ -64,7 +64,6 @@ pub(in crate::control) const REPLY_GRACE: Duration = Duration::from_secs(1);
 /// One mirror on the control thread.
 pub(crate) struct MirrorTask {
     pub(crate) plan: Arc<MirrorPlan>,
-    pub(crate) options: Arc<MirrorOptions>,
     /// That of the configuration which started the source. A reload does not move it.
     pub(crate) placement: crate::control::placement::Placement,
     pub(crate) first_topic: usize,
@@ -78,7 +77,8 @@ pub(crate) struct MirrorTask {
     feeds: RefCell<MirrorFeeds>,
     /// The partitions of a shared source, and the highest generation of its files at its start.
     shared: Option<(RefCell<OwnedPartitions>, u64)>,
-    policies: Policies,
+    /// Divides `max_bytes_per_second` among the shards.
+    bandwidth: RefCell<Bandwidth>,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<Millis>>,
     /// See [`Provisioner::majority_covered_at`]. It waits until status shows the new feeds.
@@ -106,15 +106,13 @@ pub(crate) struct MirrorTask {
 impl MirrorTask {
     pub(crate) fn new(
         plan: Arc<MirrorPlan>,
-        options: Arc<MirrorOptions>,
         (placement, first_topic): (crate::control::placement::Placement, usize),
     ) -> MirrorTask {
         MirrorTask {
-            offsets: OffsetSync::new(&options),
+            offsets: OffsetSync::new(&plan),
             readiness: ReadinessWatch::default(),
             plan,
-            policies: Policies::new(&options),
-            options,
+            bandwidth: RefCell::default(),
             placement,
             first_topic,
             saved_acks: RefCell::default(),
@@ -397,7 +395,6 @@ impl MirrorTask {
         for event in recalled.into_iter().chain(acks).chain(lasting).chain(hold) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
-        self.policies.introduce(control, shard, id);
         control.send(shard, Input::AddFeed(Box::new(spec)));
     }
 
@@ -466,10 +463,10 @@ impl MirrorTask {
             held.iter().for_each(|(topic, partition)| offsets.handle_released(topic, *partition));
         }
         let offsets = self.offsets.as_ref().map(OffsetSync::checked);
-        let readiness = self.readiness.status(&self.options, offsets);
+        let readiness = self.readiness.status(&self.plan, offsets);
         status.offsets.readiness.extend(readiness.map(|it| (self.plan.key.clone(), now.mono, it)));
         if !self.ending.is_set() {
-            self.policies.handle_status(control, &self.plan.key, status);
+            self.bandwidth.borrow_mut().answer_report(control, &self.plan, status);
             topic_watch::divide_long_poll_places(control, self);
         }
         if machine.has_events() || machine.listing_due() < listing_due {
@@ -488,7 +485,7 @@ impl MirrorTask {
     ) {
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
-        if self.options.idle_pace.delays_discovery() {
+        if self.plan.idle_pace.delays_discovery() {
             // A partition that was added minutes ago may have no feed yet, and so no lag.
             status
                 .lag_times
@@ -501,7 +498,7 @@ impl MirrorTask {
             let loss = complete_at.map(FailoverLoss::since);
             status.losses.push((self.plan.key.clone(), loss));
         }
-        if !self.options.selection.patterns.is_empty() {
+        if !self.plan.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));
             status.add_discovery_time(&self.plan.key, self.listed_at.get(), now);
@@ -592,8 +589,8 @@ pub(crate) async fn run(
     let now = control.clock.now();
     let plan = source.plan.clone();
     let seed = fastrand::u64(..);
-    let mut machine = Provisioner::new(now, (plan, &source.options), &saved.feeds, &file, seed);
-    let selection = &source.options.selection;
+    let mut machine = Provisioner::new(now, plan, &saved.feeds, &file, seed);
+    let selection = &source.plan.selection;
     machine.discover(now, selection, &saved.feeds, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     machine.hold(now, &source.held.borrow().0);
@@ -605,9 +602,7 @@ pub(crate) async fn run(
     monoio::spawn(readiness::task::run(control.clone(), source.clone()));
     let clusters = [&source.plan.from, &source.plan.to]
         .map(|cluster| AdminClient::new(cluster, &control.resolver));
-    clusters
-        .iter()
-        .for_each(|cluster| cluster.link().set_idle_ping(source.options.idle_pace.ping()));
+    clusters.iter().for_each(|cluster| cluster.link().set_idle_ping(source.plan.idle_pace.ping()));
     let has_stepped = Notify::default();
     let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
     let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
@@ -652,7 +647,7 @@ async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: 
 
 /// The end of something that the provisioner has asked for.
 enum Completion {
-    Answered(TopicPlan, Result<Answer, CallError>),
+    Answered(TopicPlan, Result<Reply, CallError>),
     Listed(ListingResult),
     /// The existing topic with the nearest name, by missing topic.
     Similar(BTreeMap<TopicName, TopicName>),

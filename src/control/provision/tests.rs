@@ -152,6 +152,7 @@ fn cluster(key: &str) -> Arc<ClusterPlan> {
         request_timeout: Duration::from_secs(10),
         settle: Settle::always(Duration::from_secs(2)),
         allow_untested_server: false,
+        access: Default::default(),
     })
 }
 
@@ -182,8 +183,8 @@ pub(crate) fn plan(topics: &[&str]) -> MirrorPlan {
         on_destination_lost: OnDestinationLost::Fail,
         on_nonempty_destination: OnNonemptyDestination::Fail,
         on_missing_upstream: OnMissingUpstream::Wait,
-        on_bad_record: OnBadRecord::Fail,
         on_corrupt_state: OnCorruptState::Fail,
+        ..MirrorPlan::example()
     }
 }
 
@@ -207,6 +208,18 @@ fn saved(topic: &str, partition: u32, downstream_created_at: u64) -> FeedState {
     }
 }
 
+/// Whether the request belongs to the loop guard, the option sync or the search for a start.
+fn is_check(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Groups { .. }
+            | Request::CreateGroup { .. }
+            | Request::DeleteGroup { .. }
+            | Request::UpdateTopic { .. }
+            | Request::FirstSince { .. }
+    )
+}
+
 /// The next request about topics or nodes, or the time to sleep until. The requests of the checks
 /// are answered as by clusters without consumer groups.
 pub(crate) fn next_request(
@@ -216,13 +229,13 @@ pub(crate) fn next_request(
     loop {
         let (topic, answer) = match machine.next_call(now) {
             NextCall::Sleep(until) => return Err(until),
-            NextCall::Ask { topic, side, call: Call::Plain(request) } => {
-                return Ok((topic, side, request));
+            NextCall::Ask { topic, side, call } if !is_check(&call) => {
+                return Ok((topic, side, call));
             }
-            NextCall::Ask { topic, call: Call::Groups { .. }, .. } => {
-                (topic, Answer::Groups(Vec::new()))
+            NextCall::Ask { topic, call: Request::Groups { .. }, .. } => {
+                (topic, Reply::Groups(Vec::new()))
             }
-            NextCall::Ask { topic, .. } => (topic, Answer::Done),
+            NextCall::Ask { topic, .. } => (topic, Reply::Done),
         };
         machine.handle_answer(now, &topic, Ok(answer));
     }
@@ -233,7 +246,7 @@ impl World {
         let mut world = World {
             machine: Provisioner::new(
                 Now::default(),
-                (Arc::new(plan), &MirrorOptions::default()),
+                Arc::new(plan),
                 saved,
                 &ControlState::default(),
                 7,
@@ -319,7 +332,7 @@ impl World {
                 }
                 (answer, _) => answer,
             };
-            self.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
+            self.machine.handle_answer(now, &topic, answer);
             self.collect();
         }
         panic!("the provisioner never sleeps: {:?}", self.changes);
@@ -542,7 +555,7 @@ fn what_was_decided_before_a_rest_is_decided_anew_behind_it() {
         let (topic, side, request) = next_request(&mut world.machine, now).expect("not asleep");
         let target = if side == Side::Upstream { &mut world.up } else { &mut world.down };
         let answer = target.apply(&request, 0);
-        world.machine.handle_answer(now, &topic, answer.map(Answer::Plain));
+        world.machine.handle_answer(now, &topic, answer);
     }
     world.machine.rest(world.now(), true);
     world.run(Duration::from_secs(60));

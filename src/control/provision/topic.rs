@@ -13,7 +13,6 @@ use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::TopicPlan;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{PollFrom, Request, TopicInfo};
 use crate::statefile::FeedState;
@@ -238,20 +237,24 @@ impl ProvisionedTopic {
         }
     }
 
-    pub fn call(&self, catalogue: Option<&BTreeSet<String>>) -> Call {
+    pub fn call(&self, catalogue: Option<&BTreeSet<String>>) -> Request {
         let TopicName { stream, topic } = self.subject().clone();
-        Call::Plain(match self.step {
+        match self.step {
             ProvisionStep::LoopGuard(step) => return self.checks.loop_guard.call(step, &self.name),
             ProvisionStep::FindStart(query) => {
                 let partition = query.partition;
                 let time = query.time();
-                return Call::FirstSince { stream, topic, partition, time };
+                return Request::FirstSince { stream, topic, partition, time };
             }
             ProvisionStep::DateStart { partition, offset } => {
                 Request::Poll { stream, topic, partition, from: PollFrom::Offset(offset), count: 1 }
             }
             ProvisionStep::UpdateOption => {
-                return Call::UpdateTopic { stream, topic, options: self.checks.options.update() };
+                return Request::UpdateTopic {
+                    stream,
+                    topic,
+                    options: self.checks.options.update(),
+                };
             }
             ProvisionStep::FindUpstream | ProvisionStep::FindDownstream | ProvisionStep::Ended => {
                 Request::Topic { stream, topic }
@@ -274,7 +277,7 @@ impl ProvisionedTopic {
             ProvisionStep::Grow { add } => {
                 Request::CreatePartitions { stream, topic, add: add.min(MAX_NEW_PARTITIONS) }
             }
-        })
+        }
     }
 
     /// The status detail for a failure of the current step.

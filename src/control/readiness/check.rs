@@ -7,9 +7,8 @@ use super::id_map::{IdCatalog, IdMap, Mirrors};
 use super::permissions::{User, reads_copies};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, side_by_side, try_side_by_side};
 use crate::batch::TopicName;
-use crate::config::{MirrorOptions, MirrorPlan};
+use crate::config::MirrorPlan;
 use crate::iggy_wire::grants::Grants;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::users::{Ids, UserInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo};
 use crate::status::readiness::{CutoverReadiness, kind, list};
@@ -25,7 +24,6 @@ pub(crate) enum Mode<'a> {
 /// One check of one mirror.
 pub(crate) struct Check<'a> {
     pub plan: &'a MirrorPlan,
-    pub options: &'a MirrorOptions,
     pub names: &'a Names,
     /// The other mirrors that write to the same cluster.
     pub others: &'a [Names],
@@ -86,7 +84,7 @@ impl Check<'_> {
             Ok(()) => {}
             Err(error) if error.is_refusal() => {
                 let detail = format!("users and permissions were not compared: {}", error.why());
-                report.add(self.options.sync_permissions, kind::PERMISSIONS_UNCHECKED, detail);
+                report.add(self.plan.sync_permissions, kind::PERMISSIONS_UNCHECKED, detail);
             }
             Err(error) => {
                 let detail = format!("users cannot be compared: {}", error.why());
@@ -118,10 +116,10 @@ impl Check<'_> {
         if empty.is_empty() {
             return Ok(());
         }
-        let there = ids(down, Call::StreamIds).await.map_err(reading)?;
+        let there = ids(down, Request::StreamIds).await.map_err(reading)?;
         let there = there.into_iter().map(|(_, name)| name).collect();
         let missing = empty.iter().filter_map(|it| names.missing_stream(&it.name, &there));
-        let limit = self.options.selection.max_topics as usize;
+        let limit = self.plan.selection.max_topics as usize;
         let (to_create, left): (Vec<_>, Vec<_>) = missing.partition(|stream| {
             self.plan.auto_create && empty.len() <= limit && stream.len() <= 255
         });
@@ -198,7 +196,7 @@ impl Check<'_> {
                 let user = User { name, id_map, upstream: original };
                 // Deactivating a user upstream stops its clients, which are about to move here.
                 if upstream.get(*name).is_some_and(|user| !user.is_active) {
-                    user.compare(granted, self.options.sync_permissions, &mut report);
+                    user.compare(granted, self.plan.sync_permissions, &mut report);
                     return Ok(report);
                 }
                 self.user(down, &user, granted, may_manage).await
@@ -227,7 +225,7 @@ impl Check<'_> {
         may_manage: bool,
     ) -> Result<CutoverReadiness, CheckError> {
         let name = user.name;
-        let syncs = self.options.sync_permissions;
+        let syncs = self.plan.sync_permissions;
         let mut report = CutoverReadiness::default();
         let wanted = syncs.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
@@ -236,7 +234,7 @@ impl Check<'_> {
         };
         let mut refusal = (!may_manage).then(|| lacking(down.key(), "manage_users"));
         if may_manage && self.may_change() {
-            let call = Call::SetGrants { user: name.into(), grants: wanted.clone() };
+            let call = Request::SetGrants { user: name.into(), grants: wanted.clone() };
             let source = &*self.plan.key;
             match down.call(&call).await.map_err(CheckError::needing("manage_users")) {
                 Ok(_) => tracing::info!(source, "gave user {name:?} upstream's permissions"),
@@ -262,7 +260,7 @@ async fn read_grants<'a>(
     upstream: &BTreeMap<String, UserInfo>,
     here: &'a BTreeMap<String, UserInfo>,
 ) -> Result<(Vec<UserGrants<'a>>, bool), AdminError> {
-    let Answer::UserId(own) = down.call(&Call::OwnUser).await? else {
+    let Reply::UserId(own) = down.call(&Request::OwnUser).await? else {
         return Err(AdminError::unexpected_reply(down.key()));
     };
     let may_manage = std::cell::Cell::new(true);
@@ -305,26 +303,28 @@ async fn selected_streams(
 }
 
 async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
-    let streams = try_side_by_side(ids(cluster, Call::StreamIds).await?, async |(id, stream)| {
-        let topics = match ids(cluster, Call::TopicIds { stream: stream.as_str().into() }).await {
-            Err(error) if error.is_not_found() => return Ok(None),
-            topics => topics?.into_iter().map(|(id, name)| (name, id)),
-        };
-        Ok(Some((stream, (id, topics.collect()))))
-    });
+    let streams =
+        try_side_by_side(ids(cluster, Request::StreamIds).await?, async |(id, stream)| {
+            let topics =
+                match ids(cluster, Request::TopicIds { stream: stream.as_str().into() }).await {
+                    Err(error) if error.is_not_found() => return Ok(None),
+                    topics => topics?.into_iter().map(|(id, name)| (name, id)),
+                };
+            Ok(Some((stream, (id, topics.collect()))))
+        });
     Ok(streams.await?.into_iter().flatten().collect())
 }
 
-async fn ids(cluster: &AdminClient, list: Call) -> Result<Ids, AdminError> {
+async fn ids(cluster: &AdminClient, list: Request) -> Result<Ids, AdminError> {
     match cluster.call(&list).await? {
-        Answer::Ids(ids) => Ok(ids),
+        Reply::Ids(ids) => Ok(ids),
         _ => Err(AdminError::unexpected_reply(cluster.key())),
     }
 }
 
 async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, AdminError> {
-    match cluster.call(&Call::Users).await? {
-        Answer::Users(users) => {
+    match cluster.call(&Request::Users).await? {
+        Reply::Users(users) => {
             Ok(users.into_iter().map(|user| (user.name.clone(), user)).collect())
         }
         _ => Err(AdminError::unexpected_reply(cluster.key())),
@@ -332,8 +332,8 @@ async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, Admi
 }
 
 async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
-    match cluster.call(&Call::Grants { user: user.into() }).await? {
-        Answer::Grants(grants) => Ok(grants.normalized()),
+    match cluster.call(&Request::Grants { user: user.into() }).await? {
+        Reply::Grants(grants) => Ok(grants.normalized()),
         _ => Err(AdminError::unexpected_reply(cluster.key())),
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use super::{Check, Mode, Names};
 use crate::admin_client::{AdminClient, ClusterAdmin};
-use crate::config::MirrorOptions;
+use crate::config::MirrorPlan;
 use crate::control::Control;
 use crate::control::provision::task::{MirrorTask, REPLY_GRACE};
 use crate::status::readiness::{CutoverConcern, ReadinessStatus, RepeatedCheck, kind};
@@ -29,10 +29,10 @@ impl ReadinessWatch {
     /// The whole report of a standby. `offsets` is the part of the offset sync, if there is one.
     pub fn status(
         &self,
-        options: &MirrorOptions,
+        plan: &MirrorPlan,
         offsets: Option<RepeatedCheck>,
     ) -> Option<ReadinessStatus> {
-        let own = Some(self.checked.borrow()).filter(|_| is_standby(options))?;
+        let own = Some(self.checked.borrow()).filter(|_| is_standby(plan))?;
         let mut report = offsets.as_ref().map(RepeatedCheck::report).unwrap_or_default();
         report.extend(own.report());
         if offsets.is_none() {
@@ -43,8 +43,8 @@ impl ReadinessWatch {
     }
 }
 
-fn is_standby(options: &MirrorOptions) -> bool {
-    options.sync_consumer_offsets.is_some() || options.sync_permissions
+fn is_standby(plan: &MirrorPlan) -> bool {
+    plan.sync_consumer_offsets.is_some() || plan.sync_permissions
 }
 
 /// Logs new entries of the report, apart from those that are normal or have a finding of their own.
@@ -61,26 +61,25 @@ pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
 /// Runs checks until the source is ending.
 pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
     let plan = &*source.plan;
-    let options = &*source.options;
     let watch = &source.readiness;
     let up = AdminClient::new(&plan.from, &control.resolver);
     let down = AdminClient::new(&plan.to, &control.resolver);
-    up.link().set_idle_ping(options.idle_pace.ping());
-    down.link().set_idle_ping(options.idle_pace.ping());
+    up.link().set_idle_ping(plan.idle_pace.ping());
+    down.link().set_idle_ping(plan.idle_pace.ping());
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
-        if is_allowed() && (is_standby(options) || source.has_empty_streams()) {
+        if is_allowed() && (is_standby(plan) || source.has_empty_streams()) {
             for cluster in [&up, &down] {
                 cluster.set_outage(control.clusters.missing_majority(cluster.key()));
             }
             let others = other_mirrors(&control, &source);
             let names =
-                Names::new(&plan.topics, &options.selection).without(&source.cut_over_topics());
+                Names::new(&plan.topics, &plan.selection).without(&source.cut_over_topics());
             let mode = Mode::Apply(&is_allowed);
-            let check = Check { plan, options, names: &names, others: &others, moving: None, mode };
+            let check = Check { plan, names: &names, others: &others, moving: None, mode };
             let work = async {
-                if is_standby(options) {
+                if is_standby(plan) {
                     let (report, is_complete) = check.run(&up, &down).await;
                     let at = is_complete.then(|| control.clock.now().wall.0);
                     log(&plan.key, watch.checked.borrow_mut().update(report, at));
@@ -110,5 +109,5 @@ fn other_mirrors(control: &Control, source: &MirrorTask) -> Vec<Names> {
     let mirrors = control.mirrors.borrow();
     let others = mirrors.iter().filter(|it| it.plan.key != source.plan.key);
     let others = others.filter(|it| it.plan.to.key == source.plan.to.key);
-    others.map(|it| Names::new(&it.plan.topics, &it.options.selection)).collect()
+    others.map(|it| Names::new(&it.plan.topics, &it.plan.selection)).collect()
 }

@@ -167,7 +167,7 @@ fn of_columns(message: &TransformedMessage<'_, impl SourceMessage>) -> Vec<Strin
 
 fn of_missing(plan: &DeliveryPlan) -> String {
     let words = match plan.routing.on_missing_destination {
-        _ if plan.dead_letters_unmatched => "becomes a dead letter",
+        OnMissingDestination::DeadLetter => "becomes a dead letter",
         OnMissingDestination::Default => "goes to the default",
         OnMissingDestination::Drop => "is dropped",
         OnMissingDestination::Error => "waits",

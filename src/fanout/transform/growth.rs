@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::scan::ScanError;
 use super::{TransformBuffers, TransformDecisions, TransformInput, Transforms};
-use crate::config::{Edit, FieldValue, ObjectEdit, Transform};
+use crate::config::{Edit, FieldValue, ObjectEdit, OnMissingDestination, Transform};
 use crate::fanout::dead_letter::letter_header_bytes;
 use crate::fanout::route::{BoundRoute, NoColumns};
 
@@ -64,7 +64,9 @@ impl Transforms {
         decisions.unreadable_and_refused.is_some()
             || match decisions.choice {
                 Some(_) => intent.may_be_refused(),
-                None => self.plan.dead_letters_unmatched,
+                None => {
+                    self.plan.routing.on_missing_destination == OnMissingDestination::DeadLetter
+                }
             }
     }
 }

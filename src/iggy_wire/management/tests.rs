@@ -9,15 +9,16 @@ use iggy_binary_protocol::responses::consumer_offsets::ConsumerOffsetResponse;
 use iggy_binary_protocol::{WireDecode, WireEncode, WireName};
 
 use super::*;
+use crate::iggy_wire::encode::{Envelope, encode};
 use crate::iggy_wire::frame::HEADER_LEN;
 
-fn decoded(expected: Expected, body: &[u8]) -> Result<Answer, WireError> {
+fn decoded(expected: Expect, body: &[u8]) -> Result<Reply, WireError> {
     let header = ReplyHeader { operation: OP_NON_REPLICATED, ..ReplyHeader::default() };
     Ok(expected.decode(None, &header, Bytes::copy_from_slice(body))?.expect("no refusal"))
 }
 
-fn body_of(call: &Call) -> Bytes {
-    call.encode(Envelope { client: 1, session: 2, number: 3 }).unwrap().head.slice(HEADER_LEN..)
+fn body_of(call: &Request) -> Bytes {
+    encode(&call, Envelope { client: 1, session: 2, number: 3 }).unwrap().head.slice(HEADER_LEN..)
 }
 
 #[test]
@@ -25,13 +26,14 @@ fn requests_have_the_layout_of_the_protocol_crate() {
     let stream = "s".into();
     let topic = "t".into();
     let consumer = Consumer::Group("g".into());
-    let store = Call::StoreOffset { stream, topic, consumer, partition: 7, offset: Some(1 << 40) };
+    let store =
+        Request::StoreOffset { stream, topic, consumer, partition: 7, offset: Some(1 << 40) };
     let seen = StoreConsumerOffsetRequest::decode_from(&body_of(&store)).unwrap();
     assert_eq!((seen.consumer.kind, seen.consumer.id.as_str()), (KIND_CONSUMER_GROUP, Some("g")));
     assert_eq!((seen.partition_id, seen.offset), (Some(7), 1 << 40));
 
     let options = vec![TopicOption { key: "message_expiry".into(), value: "5".into() }];
-    let update = Call::UpdateTopic { stream: "s".into(), topic: "t".into(), options };
+    let update = Request::UpdateTopic { stream: "s".into(), topic: "t".into(), options };
     let seen = UpdateTopicRequest::decode_from(&body_of(&update)).unwrap();
     assert_eq!((seen.name.as_str(), seen.options.iter().count()), ("t", 1));
 }
@@ -56,23 +58,23 @@ fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
         let stored_offset = rng.u64(..);
         let stored = ConsumerOffsetResponse { partition_id: 1, current_offset: 2, stored_offset };
         for (expected, body, answer) in [
-            (Expected::Groups, listed.to_bytes(), Answer::Groups(infos.clone())),
-            (Expected::StoredOffset, stored.to_bytes(), Answer::Offset(Some(stored_offset))),
+            (Expect::Groups, listed.to_bytes(), Reply::Groups(infos.clone())),
+            (Expect::StoredOffset, stored.to_bytes(), Reply::Offset(Some(stored_offset))),
         ] {
             assert_eq!(format!("{:?}", decoded(expected, &body).unwrap()), format!("{answer:?}"));
             assert!(decoded(expected, &body[..body.len() - 1]).is_err());
             let mut damaged = body.to_vec();
             (0..3).for_each(|_| damaged[rng.usize(..body.len())] = rng.u8(..));
-            Expected::MANAGED.into_iter().for_each(|any| drop(decoded(any, &damaged)));
+            Expect::MANAGED.into_iter().for_each(|any| drop(decoded(any, &damaged)));
         }
     }
 }
 
 #[test]
 fn an_empty_reply_means_that_there_is_nothing() {
-    assert!(matches!(decoded(Expected::Groups, &[]), Ok(Answer::Groups(all)) if all.is_empty()));
-    assert!(matches!(decoded(Expected::StoredOffset, &[]), Ok(Answer::Offset(None))));
-    assert!(matches!(decoded(Expected::FirstOffset, &[0; 16]), Ok(Answer::Offset(None))));
+    assert!(matches!(decoded(Expect::Groups, &[]), Ok(Reply::Groups(all)) if all.is_empty()));
+    assert!(matches!(decoded(Expect::StoredOffset, &[]), Ok(Reply::Offset(None))));
+    assert!(matches!(decoded(Expect::FirstOffset, &[0; 16]), Ok(Reply::Offset(None))));
 }
 
 #[test]
@@ -81,6 +83,6 @@ fn the_first_offset_of_a_cut_record_includes_its_delta() {
     body[12] = 1;
     body[16 + 8] = 40;
     body[16 + BATCH_HEADER_LEN + 24] = 2;
-    assert!(matches!(decoded(Expected::FirstOffset, &body), Ok(Answer::Offset(Some(42)))));
-    assert!(decoded(Expected::FirstOffset, &body[..16 + BATCH_HEADER_LEN]).is_err());
+    assert!(matches!(decoded(Expect::FirstOffset, &body), Ok(Reply::Offset(Some(42)))));
+    assert!(decoded(Expect::FirstOffset, &body[..16 + BATCH_HEADER_LEN]).is_err());
 }

@@ -13,6 +13,7 @@ pub(crate) use self::reply::{Replica, Route};
 pub(crate) use self::request::{BindSecret, Fetch, PollLimits};
 use super::command::{Reply, Request};
 use super::decode::{self, Expect, outcome};
+use super::dialect::Dialect;
 use super::encode::{
     self, Credentials, Envelope, Outgoing, POLL_CONSUMER_ID, SDK_NAME, UnfinishedRequest,
     buffer_with_blank_header,
@@ -70,15 +71,15 @@ pub(crate) fn encode(
     stamps: Stamps,
     limits: PollLimits,
 ) -> Result<Outgoing, WireError> {
-    let draft = encode::encode_request_body(request)?;
+    let draft = encode::encode_request_body(request, Dialect::V010)?;
     match request {
-        Request::Poll { .. } => seal_poll(draft, stamps, limits),
+        Request::Poll { .. } | Request::PollSince { .. } => seal_poll(draft, stamps, limits),
         _ => seal(draft, stamps),
     }
 }
 
 /// Finishes a poll of server 0.9 as one of server 0.10, which has `limits`.
-pub(super) fn seal_poll(
+fn seal_poll(
     mut draft: UnfinishedRequest,
     stamps: Stamps,
     limits: PollLimits,
@@ -117,7 +118,7 @@ pub(crate) fn encode_bind(
 
 /// The frame that ends a session, on all its connections.
 pub(crate) fn encode_logout(stamps: Stamps) -> Result<Outgoing, WireError> {
-    seal(encode::encode_request_body(&Request::Logout)?, stamps)
+    seal(encode::encode_request_body(&Request::Logout, Dialect::V010)?, stamps)
 }
 
 /// The frame that asks for a partition's [`Route`].
@@ -151,7 +152,7 @@ pub(crate) fn decode(
     header: &ReplyHeader,
     body: Bytes,
 ) -> Result<Result<Reply, ServerError>, WireError> {
-    let payload = match outcome(header, body.clone())? {
+    let payload = match outcome(header, body)? {
         Ok(payload) => payload,
         Err(refused) => return Ok(Err(refused)),
     };
@@ -166,12 +167,14 @@ pub(crate) fn decode(
         Expect::Topics if !is_absent => Reply::Topics(reply::topics(&payload)?),
         Expect::Topic if is_absent => Reply::Topic(None),
         Expect::Topic | Expect::TopicCreated => Reply::Topic(Some(reply::topic(&payload)?)),
-        Expect::Polled => match reply::polled(&payload)? {
+        Expect::Polled | Expect::FirstOffset => match reply::polled(&payload)? {
             (0, _) => return Ok(Err(ServerError { code: ServerError::SHARD_SILENT })),
-            (incarnation, polled) if incarnation == context.incarnation => Reply::Polled(polled),
+            (incarnation, polled) if incarnation == context.incarnation => {
+                expect.reply_to_poll(polled)?
+            }
             _ => return Ok(Err(ServerError { code: ServerError::OTHER_INCARNATION })),
         },
-        _ => return decode::decode(expect, header, body),
+        _ => decode::decode_payload(expect, Dialect::V010, payload)?,
     }))
 }
 
@@ -192,7 +195,7 @@ fn seal_read(code: u32, head: BytesMut, stamps: Stamps) -> Result<Outgoing, Wire
     seal(UnfinishedRequest::new(OP_NON_REPLICATED, code, head), stamps)
 }
 
-pub(super) fn seal(mut draft: UnfinishedRequest, stamps: Stamps) -> Result<Outgoing, WireError> {
+fn seal(mut draft: UnfinishedRequest, stamps: Stamps) -> Result<Outgoing, WireError> {
     if let Some(header) = draft.header_and_body.first_chunk_mut::<HEADER_LEN>() {
         stamps.context.write(header);
     }

@@ -4,9 +4,8 @@ use bytes::{BufMut, Bytes};
 use twox_hash::XxHash3_64;
 
 use super::{CreationTimes, ReplyHead, Translated, Translator};
-use crate::iggy_wire::encode::{Envelope, Outgoing};
+use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::ReplyHeader;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, PollFrom, Request, WireError};
 use crate::time::UnixMicros;
 
@@ -63,13 +62,13 @@ pub(crate) fn topic_row(name: &str, created_at: u64) -> Vec<u8> {
     row
 }
 
-pub(crate) fn poll(from: PollFrom, count: u32) -> Call {
+pub(crate) fn poll(from: PollFrom, count: u32) -> Request {
     Request::Poll { stream: "s".into(), topic: "t".into(), partition: 0, from, count }.into()
 }
 
-pub(crate) fn poll_since(time: u64, count: u32) -> Call {
+pub(crate) fn poll_since(time: u64, count: u32) -> Request {
     let time = UnixMicros(time);
-    Call::PollSince { stream: "s".into(), topic: "t".into(), partition: 0, time, count }
+    Request::PollSince { stream: "s".into(), topic: "t".into(), partition: 0, time, count }
 }
 
 pub(crate) fn translator() -> Translator {
@@ -85,8 +84,8 @@ pub(crate) fn translator() -> Translator {
 
 impl Translator {
     /// Translates a call that has this number.
-    pub(crate) fn ask(&mut self, call: &Call, number: u64, limit: u32) -> Option<Outgoing> {
-        let request = call.encode(Envelope { client: 1, session: 1, number }).ok()?;
+    pub(crate) fn ask(&mut self, call: &Request, number: u64, limit: u32) -> Option<Outgoing> {
+        let request = encode(&call, Envelope { client: 1, session: 1, number }).ok()?;
         Some(self.translate_request(&request, limit, CreationTimes::StandIns))
     }
 

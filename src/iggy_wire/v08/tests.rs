@@ -5,7 +5,8 @@ use fastrand::Rng;
 use super::samples::{OldMessage, poll, poll_reply, poll_since, topic_row, translator};
 use super::*;
 use crate::iggy_wire::build::{Message, build_record};
-use crate::iggy_wire::management::{Answer, Call, Consumer};
+use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::management::Consumer;
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, SendTo, TopicInfo, Verify};
 
 const NO_LIMIT: u32 = u32::MAX;
@@ -36,18 +37,18 @@ fn seen_poll(frame: &Outgoing) -> SeenPoll {
 /// Makes a call at a `server`, and decodes its result as the client does.
 fn exchange(
     translator: &mut Translator,
-    (call, limit): (&Call, u32),
+    (call, limit): (&Request, u32),
     mut server: impl FnMut(&Outgoing) -> Result<Vec<u8>, u32>,
-) -> Result<Answer, ServerError> {
+) -> Result<Reply, ServerError> {
     let mut frame = translator.ask(call, 7, limit).unwrap();
     loop {
         let (status, body) = server(&frame).map_or_else(|code| (code, Vec::new()), |it| (0, it));
         match translator.answer(status, &body).unwrap() {
             (_, Translated::AskAgain(again)) => frame = again,
             (header, Translated::Reply { status, body }) => {
-                assert!(header.request == 7 && call.expected().answers(header.operation));
+                assert!(header.request == 7 && Expect::of(&call).answers(header.operation));
                 let header = ReplyHeader { status, ..header };
-                return call.expected().decode(None, &header, body).unwrap();
+                return Expect::of(&call).decode(None, &header, body).unwrap();
             }
         }
     }
@@ -55,11 +56,11 @@ fn exchange(
 
 fn polled(
     translator: &mut Translator,
-    call: &Call,
+    call: &Request,
     mut server: impl FnMut(SeenPoll) -> Result<Vec<u8>, u32>,
 ) -> Polled {
     let answer = exchange(translator, (call, NO_LIMIT), |frame| server(seen_poll(frame)));
-    let Reply::Polled(polled) = answer.unwrap().into_reply() else { panic!("another reply") };
+    let Reply::Polled(polled) = answer.unwrap() else { panic!("another reply") };
     polled
 }
 
@@ -114,7 +115,7 @@ fn any_log_is_read_exactly_in_replies_that_keep_their_limit() {
                 assert!(seen_poll(frame).count <= 1_000, "seed {seed}");
                 Ok(poll_reply(range_of(&log, seen_poll(frame))))
             });
-            let Reply::Polled(polled) = answer.unwrap().into_reply() else { panic!("no poll") };
+            let Reply::Polled(polled) = answer.unwrap() else { panic!("no poll") };
             let fits = HEADER_LEN as u64 + polled.body_len() <= limit.into();
             assert!(polled.count == 1 || (polled.count > 1 && fits), "seed {seed}");
             assert_eq!(polled.current_offset, 9_999);
@@ -232,7 +233,7 @@ fn looked_up(stream: &str, topic: &str, created_at: u64) -> TopicInfo {
     let partition = [&[0; 4][..], &created_at.to_le_bytes(), &[0; 28]].concat();
     let reply = [topic_row(topic, created_at), partition].concat();
     let answer = exchange(&mut translator(), (&call, NO_LIMIT), |_| Ok(reply.clone()));
-    let Reply::Topic(Some(info)) = answer.unwrap().into_reply() else { panic!("no topic") };
+    let Reply::Topic(Some(info)) = answer.unwrap() else { panic!("no topic") };
     info
 }
 
@@ -251,7 +252,7 @@ fn a_topic_keeps_its_settings_and_has_a_creation_time_that_depends_only_on_its_n
     let list = [topic_row("a", 1), topic_row("orders", 2)].concat();
     let call = Request::Topics { stream: "shop".into() }.into();
     let answer = exchange(&mut translator(), (&call, NO_LIMIT), |_| Ok(list.clone()));
-    let Reply::Topics(topics) = answer.unwrap().into_reply() else { panic!("no list") };
+    let Reply::Topics(topics) = answer.unwrap() else { panic!("no list") };
     assert_eq!(topics[1], TopicInfo { partitions: Vec::new(), ..info });
 }
 
@@ -264,9 +265,9 @@ fn no_write_reaches_the_server() {
     let writes = [
         Request::Send { stream: stream(), topic: topic(), to: SendTo::Balanced, record }.into(),
         Request::CreateStream { stream: stream() }.into(),
-        Call::JoinGroup { stream: stream(), topic: topic(), group: group() },
-        Call::DeleteTopic { stream: stream(), topic: topic() },
-        Call::StoreOffset {
+        Request::JoinGroup { stream: stream(), topic: topic(), group: group() },
+        Request::DeleteTopic { stream: stream(), topic: topic() },
+        Request::StoreOffset {
             stream: stream(),
             topic: topic(),
             consumer,

@@ -7,7 +7,7 @@ use crate::batch::Fingerprint;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Polled, Run};
 use crate::ingest::history::fingerprint;
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// The reply to a read-ahead poll. Its records are checked, and it waits for the reader's cursor to
@@ -49,6 +49,6 @@ impl ReadAheadReply {
     pub(super) fn messages_after(self, offset: u64, message: Fingerprint) -> Option<Run> {
         let run = self.run.from_offset(offset).filter(|run| run.first_offset() == offset)?;
         (fingerprint(&run.first()?) == message).then_some(())?;
-        run.from_offset(offset + u64::from(!UnitSabotage::OverlapKept.is_on()))
+        run.from_offset(offset + u64::from(!Sabotage::OverlapKept.is_on()))
     }
 }

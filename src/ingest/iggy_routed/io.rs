@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{Polled, Reply, ServerError};
+use crate::iggy_wire::{Polled, Reply, Request, ServerError};
 use crate::ingest::watcher::StreamSummary;
 use crate::status::reason::Reason;
 
@@ -14,7 +13,7 @@ pub(crate) const MAX_CALLS: usize = 256;
 pub(crate) enum LinkRequest {
     /// A call for the upstream cluster, with the limit on its reply in bytes. It gets exactly one
     /// answer, which has the same ticket. It may use one of this many further connections.
-    Call { ticket: u64, call: Call, limit: u32, spare_lanes: usize },
+    Call { ticket: u64, call: Request, limit: u32, spare_lanes: usize },
     /// Moves to the first of these nodes, and tries them in order from now on. It has no answer.
     Prefer(Vec<Arc<str>>),
     /// Ends the session and its calls. It has no answer, and the next call opens a new session.
@@ -28,7 +27,7 @@ pub(crate) enum LinkAnswer {
     /// The answer to a poll, with the number of the first connection. That is unknown
     /// if the link has dialled meanwhile.
     Polled(Polled, Option<u64>),
-    /// The answer to [`Call::FirstSince`], if there is such a message yet.
+    /// The answer to [`Request::FirstSince`], if there is such a message yet.
     Offset(Option<u64>),
     Summary(StreamSummary),
     /// The reply has this many bytes, which exceeds the limit.

@@ -490,7 +490,7 @@ impl PartitionReader {
     /// How the next poll is tied to the last message read.
     fn tie(&self, cursor: PartitionCursor) -> Tie {
         match cursor.has_message() && cursor.next > 0 {
-            true => self.anchor.choose_tie(cursor.next, self.schedule.time_polls()),
+            true => self.anchor.choose_tie(cursor.next, self.schedule.path_kind()),
             false => Tie::Later,
         }
     }

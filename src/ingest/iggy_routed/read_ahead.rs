@@ -10,7 +10,6 @@ use super::io::LinkAnswer;
 use super::partition::MIN_POLL_BYTES;
 use super::upstream::UpstreamRequest;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Request};
 use crate::ingest::iggy::COUNT_MOST;
 use crate::pacing::READ_AHEAD_POLL_BYTES;
@@ -37,7 +36,7 @@ pub(super) struct Range {
 
 struct PartitionRanges {
     /// The reader's latest poll, which names the partition.
-    poll: Call,
+    poll: Request,
     /// The backlog after the last range.
     unrequested: Backlog,
     ranges: VecDeque<Range>,
@@ -162,12 +161,12 @@ impl ReadAhead {
     }
 }
 
-fn count_of(poll: &Call) -> u64 {
-    if let Call::Plain(Request::Poll { count, .. }) = poll { u64::from(*count) } else { 1 }
+fn count_of(poll: &Request) -> u64 {
+    if let Request::Poll { count, .. } = poll { u64::from(*count) } else { 1 }
 }
 
-fn set_offsets(poll: &mut Call, first: u64, message_count: u64) {
-    if let Call::Plain(Request::Poll { from, count, .. }) = poll {
+fn set_offsets(poll: &mut Request, first: u64, message_count: u64) {
+    if let Request::Poll { from, count, .. } = poll {
         *from = PollFrom::Offset(first);
         *count = u32::try_from(message_count).unwrap_or(u32::MAX);
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::ingest::anchor::TimePolls;
+use crate::ingest::anchor::PathKind;
 use crate::ingest::iggy::{ChangeHint, PendingHints};
 use crate::ingest::poll_timer::PollTimer;
 use crate::time::Millis;
@@ -37,8 +37,8 @@ impl PollSchedule {
     }
 
     /// The circumstances of the next poll. They stay the same until its reply has been interpreted.
-    pub fn time_polls(&self) -> TimePolls {
-        self.timer.time_polls(self.was_hinted)
+    pub fn path_kind(&self) -> PathKind {
+        self.timer.path_kind(self.was_hinted)
     }
 
     /// Must be called before a poll is planned.

@@ -6,7 +6,6 @@ use super::*;
 use crate::config::{RoutedPlan, parse_routed_mirror};
 use crate::fanout::producer::Producer;
 use crate::fanout::writer::BatchWriter;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::record::{self, build_record};
 use crate::iggy_wire::{self as wire, PartitionInfo, PollFrom, Reply, Request, TopicInfo};
 use crate::statefile::routed::OpaqueCheckpoint;
@@ -29,7 +28,7 @@ struct Rig {
     producer: Producer,
     now: Millis,
     /// The ticket, the call and the reply limit of each request in flight.
-    asked: VecDeque<(u64, Call, u32)>,
+    asked: VecDeque<(u64, Request, u32)>,
     /// The memory that the feed has for the source.
     memory: u64,
     polls: usize,
@@ -86,18 +85,17 @@ impl Rig {
         }
     }
 
-    fn answer(&mut self, call: Call, limit: u32) -> LinkAnswer {
+    fn answer(&mut self, call: Request, limit: u32) -> LinkAnswer {
         let poll = match call {
-            Call::Plain(poll @ Request::Poll { .. }) => poll,
-            Call::Plain(request) => return self.reply(&request, limit),
-            Call::StreamTotals => return LinkAnswer::TooLarge(limit + 1),
-            Call::PollSince { stream, topic, partition, time, count } => {
+            poll @ Request::Poll { .. } => poll,
+            Request::StreamTotals => return LinkAnswer::TooLarge(limit + 1),
+            Request::PollSince { stream, topic, partition, time, count } => {
                 let log = &self.logs[partition as usize];
                 let first = log.messages.iter().find(|it| it.1 >= time.0.into());
                 let from = PollFrom::Offset(first.map_or(log.end, |it| it.0));
                 Request::Poll { stream, topic, partition, from, count }
             }
-            other => panic!("{other:?}"),
+            request => return self.reply(&request, limit),
         };
         self.polls += 1;
         match self.reply(&poll, limit) {
@@ -423,7 +421,7 @@ fn the_requests_stay_within_any_memory_and_a_larger_one_runs_alone() {
 fn latest_is_saved_before_the_first_poll_and_new_partitions_start_at_their_first_message() {
     let mut rig = Rig::new("initial_offset = 'latest'", 1);
     rig.write(0, 3, 10);
-    while !rig.asked.iter().any(|it| matches!(it.1, Call::Plain(Request::Poll { .. }))) {
+    while !rig.asked.iter().any(|it| matches!(it.1, Request::Poll { .. })) {
         rig.step().unwrap();
     }
     rig.logs.push(Log::default());

@@ -20,7 +20,6 @@ use super::topic::UpstreamTopic;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
 use crate::config::{OnMissingUpstream, RoutedMirrorPlan};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::evidence::Evidence;
@@ -224,7 +223,7 @@ impl UpstreamSession {
         target: u64,
     ) -> PlannedRequest {
         let planned = |call, limit| PlannedRequest::new(Purpose::Upstream(step), call, limit);
-        let ask = |request| planned(Call::Plain(request), USUAL_REPLY);
+        let ask = |request| planned(request, USUAL_REPLY);
         let Some(index) = step.topic() else { return ask(Request::ClusterMetadata) };
         let TopicName { stream, topic } = self.name(index).clone();
         let partition = match step {
@@ -239,7 +238,7 @@ impl UpstreamSession {
                     && let Some((partition, from, count)) = follow.poll()
                 {
                     let poll = Request::Poll { stream, topic, partition, from, count };
-                    let request = planned(Call::Plain(poll), follow.limit());
+                    let request = planned(poll, follow.limit());
                     return PlannedRequest { expected_bytes: follow.limit() / 2, ..request };
                 }
                 return ask(Request::Topic { stream, topic });
@@ -249,12 +248,12 @@ impl UpstreamSession {
         let cursor = reader.read_to.unwrap_or(position.cursor(self.place(index), partition));
         if let Basis::Since(time) = cursor.basis {
             let time = UnixMicros(time);
-            return planned(Call::FirstSince { stream, topic, partition, time }, USUAL_REPLY);
+            return planned(Request::FirstSince { stream, topic, partition, time }, USUAL_REPLY);
         }
         let PollPlan { from, count, limit, expected_bytes, backlog } = reader.plan(cursor, target);
         let call = match reader.poll_start_time(cursor) {
-            Some(time) => Call::PollSince { stream, topic, partition, time, count },
-            None => Call::Plain(Request::Poll { stream, topic, partition, from, count }),
+            Some(time) => Request::PollSince { stream, topic, partition, time, count },
+            None => Request::Poll { stream, topic, partition, from, count },
         };
         PlannedRequest { expected_bytes, backlog, ..planned(call, limit) }
     }

@@ -6,7 +6,7 @@ use super::io::LinkAnswer;
 use super::upstream::USUAL_REPLY;
 use super::window::{PlannedRequest, Purpose};
 use crate::config::{IdlePace, TopicPlan};
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::Request;
 use crate::ingest::watcher::{
     TopicChange, TopicWatcher, UNSUITABLE_RETRY_DELAY, WatchFailure, WatchRequest,
     max_summary_bytes,
@@ -49,7 +49,7 @@ impl UpstreamWatch {
             let limit = max_summary_bytes(self.partition_count) as u64;
             let is_due = now >= self.summary_at && self.watcher.wants_summary();
             return is_due
-                .then(|| PlannedRequest::new(Purpose::Summary, Call::StreamTotals, limit));
+                .then(|| PlannedRequest::new(Purpose::Summary, Request::StreamTotals, limit));
         };
         let limit = match request {
             WatchRequest::Listing { max_reply_bytes, .. } => *max_reply_bytes,
@@ -57,11 +57,7 @@ impl UpstreamWatch {
                 USUAL_REPLY.min((self.partition_count as u64 + 1000) * LOOKUP_BYTES_PER_PARTITION)
             }
         };
-        Some(PlannedRequest::new(
-            Purpose::Watch(request.clone()),
-            Call::Plain(request.to_request()),
-            limit,
-        ))
+        Some(PlannedRequest::new(Purpose::Watch(request.clone()), request.to_request(), limit))
     }
 
     pub fn handle_sent(&mut self) {

@@ -13,7 +13,7 @@ use super::read_ahead::{Backlog, ReadAhead};
 use super::upstream::{USUAL_REPLY, UpstreamRequest};
 use crate::config::MaxConnections;
 use crate::config::budget::USUAL_BATCH;
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::Request;
 use crate::ingest::watcher::WatchRequest;
 use crate::pacing::{Delivery, PacedLanes};
 use crate::status::bottleneck::LONG_PATH;
@@ -35,7 +35,7 @@ pub(super) enum Purpose {
 /// A request that is due.
 pub(super) struct PlannedRequest {
     pub purpose: Purpose,
-    pub call: Call,
+    pub call: Request,
     /// The memory to reserve for the reply.
     pub limit: u64,
     /// The bytes of messages that the reply is likely to have.
@@ -46,7 +46,7 @@ pub(super) struct PlannedRequest {
 
 impl PlannedRequest {
     /// A request whose reply has no messages.
-    pub fn new(purpose: Purpose, call: Call, limit: u64) -> PlannedRequest {
+    pub fn new(purpose: Purpose, call: Request, limit: u64) -> PlannedRequest {
         PlannedRequest { purpose, call, limit, expected_bytes: 0, backlog: None }
     }
 }

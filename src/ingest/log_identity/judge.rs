@@ -10,7 +10,7 @@
 //! That lookup tells a purge from a recreation, which no poll can.
 
 use super::{Contradiction, Ending, KnownLog, Observation, Observer};
-use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,7 +154,7 @@ impl Judge {
         let Some(Finding { ending, since, .. }) = self.finding else { return Verdict::Continue };
         let has_lasted = now.since(since) >= by.grace;
         let is_confirmed = self.confirmation == Confirmation::SeenAgain
-            || UnitSabotage::ContradictionUnconfirmed.is_on();
+            || Sabotage::ContradictionUnconfirmed.is_on();
         let (is_likely, is_proven) = match ending {
             Ending::Replaced | Ending::PartitionReplaced => (true, true),
             Ending::OlderTopic(created_at) => (false, by.proves_topic(created_at, since)),
@@ -164,7 +164,7 @@ impl Judge {
             ),
             Ending::EndFell => (
                 by.shows_short_log(known, since),
-                (has_lasted || sabotage::is(Sabotage::EmptyAnswerIsReset))
+                (has_lasted || Sabotage::EmptyAnswerIsReset.is_on())
                     && by.proves_short_log(known, since),
             ),
             Ending::Rewritten(Contradiction::StartFell(_)) if by.refutes_fall(known, since) => {

@@ -16,7 +16,7 @@ mod tests;
 pub(crate) use self::judge::{Judge, Probe, Verdict};
 pub(crate) use self::observer::Observer;
 use crate::iggy_wire::{MessageView, Record, TopicInfo};
-use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage};
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 
 /// What a reader knows of the log of one partition.
@@ -124,13 +124,13 @@ impl KnownLog {
         let gone = gone.map(|known| Contradiction::MessageGone(known.offset));
         let Some(ShownMessage { offset, hash, appended_at }) = shown.first else { return gone };
         if let Some(known) = message.filter(|known| known.offset == offset) {
-            let differs = known.hash != hash && !sabotage::is(Sabotage::ForkNotNoticed);
+            let differs = known.hash != hash && !Sabotage::ForkNotNoticed.is_on();
             return differs.then_some(Contradiction::OtherMessage(offset));
         }
         let is_newer = appended.is_some_and(|it| offset <= it.offset && appended_at > it.micros);
-        if is_newer && !UnitSabotage::AppendTimeIgnored.is_on() {
+        if is_newer && !Sabotage::AppendTimeIgnored.is_on() {
             Some(Contradiction::NewerMessage(offset))
-        } else if offset < start && !UnitSabotage::StartFallIgnored.is_on() {
+        } else if offset < start && !Sabotage::StartFallIgnored.is_on() {
             Some(Contradiction::StartFell(offset))
         } else {
             gone

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::KnownLog;
 use crate::batch::TopicName;
 use crate::ingest::evidence::{AgreedStart, AgreedTopic, Evidence};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ impl<'a> Observer<'a> {
         let is_agreed = |topic: &AgreedTopic| !topic.is_disputed && topic.has_majority_in_step;
         self.is_alone()
             || (self.is_chosen_node && self.led_topic().is_some_and(is_agreed))
-            || UnitSabotage::MinorityShowsFork.is_on()
+            || Sabotage::MinorityShowsFork.is_on()
     }
 
     /// Whether the first messages of a log must wait, because the node may have missed a purge and
@@ -68,7 +68,7 @@ impl<'a> Observer<'a> {
             Some(AgreedStart::AtPrimary) => true,
             None => false,
         };
-        start == 0 || self.is_alone() || is_confirmed || UnitSabotage::MinorityShowsStart.is_on()
+        start == 0 || self.is_alone() || is_confirmed || Sabotage::MinorityShowsStart.is_on()
     }
 
     /// Whether the cluster has messages below the known start.
@@ -93,7 +93,7 @@ impl<'a> Observer<'a> {
     pub(super) fn proves_short_log(&self, known: &KnownLog, since: Millis) -> bool {
         let agreed = self.evidence.settled_topic(self.topic, since, self.grace);
         let is_short = !self.may_lag || agreed.is_some_and(|topic| is_short(topic, known));
-        (is_short && self.is_vouched_for()) || UnitSabotage::MinorityConfirmsPurge.is_on()
+        (is_short && self.is_vouched_for()) || Sabotage::MinorityConfirmsPurge.is_on()
     }
 
     pub(super) fn shows_absence(&self, partition: u32, since: Millis) -> bool {

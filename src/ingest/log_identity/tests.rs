@@ -11,7 +11,7 @@ use crate::iggy_wire::PartitionInfo;
 use crate::ingest::evidence::{
     AgreedPartition, AgreedStart, AgreedTopic, Evidence, MajorityTopics,
 };
-use crate::sabotage::IN_UNIT_TEST;
+use crate::sabotage::choose;
 use crate::time::Millis;
 
 const GRACE: Duration = Duration::from_secs(60);
@@ -209,14 +209,14 @@ fn every_sequence_of_six_events_gets_the_right_verdict() {
 fn the_toy_log_catches_a_planted_bug_in_each_rule() {
     let is_caught = || [0, 3].iter().any(|trimmed| World::new(*trimmed).explore(4).is_err());
     for bug in [
-        UnitSabotage::StartFallIgnored,
-        UnitSabotage::AppendTimeIgnored,
-        UnitSabotage::ContradictionUnconfirmed,
+        Sabotage::StartFallIgnored,
+        Sabotage::AppendTimeIgnored,
+        Sabotage::ContradictionUnconfirmed,
     ] {
-        IN_UNIT_TEST.set(Some(bug));
+        choose(Some(bug));
         assert!(is_caught(), "{bug:?}");
     }
-    IN_UNIT_TEST.set(None);
+    choose(None);
     for bug in [Sabotage::EmptyAnswerIsReset, Sabotage::ForkNotNoticed] {
         sabotage::choose(Some(bug));
         assert!(is_caught(), "{bug:?}");

@@ -37,7 +37,7 @@ mod subtransactions;
 pub(crate) mod table_record;
 pub(crate) mod test_decoding;
 mod unwritable;
-#[cfg(any(test, feature = "sabotage"))]
+#[cfg(test)]
 pub mod wire;
 
 pub use crate::ingest::postgres::envelope::{

@@ -17,7 +17,7 @@ mod exclusions;
 pub(super) mod facts;
 pub(crate) mod failover;
 pub(crate) mod fixes;
-#[cfg(any(test, feature = "sabotage"))]
+#[cfg(test)]
 pub mod fixture;
 mod moves;
 mod names;

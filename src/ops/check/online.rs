@@ -87,10 +87,9 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             findings.extend(selected.findings(listed));
         }
         let unused = selected.unused();
-        let options = plan.mirror_options(&listed.key);
         let is_known = |it: &FeedState| {
             let is_listed = || listed.topics.iter().any(|of| of.upstream == it.upstream);
-            !options.selection.cut_over.contains(&it.upstream)
+            !listed.selection.cut_over.contains(&it.upstream)
                 && (selected.failure.is_none() || is_listed())
         };
         saved
@@ -98,12 +97,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             .for_each(|all| all.retain(|it| is_known(it) && !unused.contains(&it.upstream)));
         let saved = saved.as_deref();
         let control = files.control(&listed.key).without_superseded(saved.unwrap_or(&[]));
-        let facts = validate::MirrorFacts {
-            inventory: &inventory,
-            control: &control,
-            running,
-            follows_history: options.follows_history,
-        };
+        let facts = validate::MirrorFacts { inventory: &inventory, control: &control, running };
         validate::source(&selected.plan, saved, facts, &mut findings);
     }
     for source in &plan.routed {
@@ -137,7 +131,7 @@ fn saved_positions(
         ((saved.filter(|_| !running), members.unwrap_or_default()), guarded.unwrap_or_default())
     });
     let (captures, guarded) = captures.unzip();
-    let imports = import::pending(plan, files).into_iter();
+    let imports = import::pending(plan, files, |_| true).into_iter();
     let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
     let used = plan.routed.iter().map(|source| used_destinations(source, files));
     let imported_slots = imports.map(|(source, _)| source.clone()).collect();
@@ -157,13 +151,13 @@ fn upstream_findings(
             routed::upstream_cluster_findings(delivery, plan, inventory)
         }
         // The inventory asks the databases, and the other kinds have no upstream to ask.
-        SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => Vec::new(),
+        SourcePlan::PostgresCdc(_) | SourcePlan::PostgresPoll(_) => Vec::new(),
         SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => Vec::new(),
     }
 }
 
 fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {
-    !config.mirror_options(&mirror.key).selection.patterns.is_empty()
+    !mirror.selection.patterns.is_empty()
 }
 
 /// Expands the patterns of each mirror, and then takes the inventory of all topics.
@@ -171,7 +165,7 @@ async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected
     let mut selected = Vec::new();
     for mirror in &config.mirrors {
         selected.push(if has_patterns(config, mirror) {
-            let resolver = Resolver::new(ResolverThread::for_clusters(&config.access)?)?;
+            let resolver = Resolver::new(ResolverThread::for_clusters(&config.clusters)?)?;
             let clusters = MirrorClusters::new(config, mirror, &resolver);
             let selected = Selected::ask(config, mirror, &clusters).await;
             clusters.close().await;

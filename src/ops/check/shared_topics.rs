@@ -17,10 +17,10 @@ pub(super) fn warnings(sources: &[RoutedPlan]) -> Vec<Finding> {
 }
 
 fn repairs_with_truncate(source: &RoutedPlan) -> bool {
-    let Some((capture, options)) = source.capture().zip(source.capture_options()) else {
+    let Some(capture) = source.capture() else {
         return false;
     };
-    options.has_initial_snapshot
+    capture.has_initial_snapshot
         && source.delivery.changes.has_row_headers
         && capture.operations.truncate
         && !matches!(capture.envelope, EnvelopePlan::Column { .. })

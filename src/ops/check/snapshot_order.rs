@@ -20,7 +20,7 @@ pub(super) fn existing_topic(source: &RoutedPlan, topic: &str, partitions: u32) 
 
 /// The offline check of `capture_operations`.
 pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
-    source.capture_options().filter(|options| options.has_initial_snapshot)?;
+    source.capture().filter(|options| options.has_initial_snapshot)?;
     let finding = missed_moves(source.capture()?.operations, "a table")?;
     let subject = format!("sources.{}: {}", source.delivery.key, finding.code);
     let advice = finding.fix.for_check();
@@ -34,7 +34,7 @@ fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Findi
     let sends_truncate =
         capture.operations.truncate && !matches!(capture.envelope, EnvelopePlan::Column { .. });
     let mut advice = plan.partition_key_advice();
-    let (code, problem) = if !has_key && source.capture_options()?.has_initial_snapshot {
+    let (code, problem) = if !has_key && source.capture()?.has_initial_snapshot {
         let problem = "rows have no partition key, so a consumer may read a snapshot row after a \
                        newer change of its key";
         ("snapshot_unordered", problem)

@@ -11,8 +11,7 @@ use crate::batch::TopicName;
 use crate::config::{MirrorPlan, TopicPlan};
 use crate::control::offsets::is_receipt;
 use crate::control::provision::mark::is_mark;
-use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{PollFrom, Record};
+use crate::iggy_wire::{PollFrom, Record, Request};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::ops::clusters::ClusterNames;
 use crate::ops::verify::SavedEntries;
@@ -39,7 +38,7 @@ pub(super) async fn remove_marks(
         let found = marks(down, name).await?;
         for group in &found {
             let TopicName { stream, topic } = name.clone();
-            let call = Call::DeleteGroup { stream, topic, group: group.as_str().into() };
+            let call = Request::DeleteGroup { stream, topic, group: group.as_str().into() };
             // An attempt whose reply was lost may have removed it.
             if let Err(error) = down.call(&call).await
                 && marks(down, name).await?.contains(group)

@@ -70,8 +70,7 @@ impl UpstreamInventory {
     ) -> Result<UpstreamInventory, AdminError> {
         let found = topics::discover(config, source, clusters).await?;
         let up = &clusters.up;
-        let options = config.mirror_options(&source.key);
-        let patterns = mistyped::patterns(up, &options.selection, &found).await;
+        let patterns = mistyped::patterns(up, &source.selection, &found).await;
         let deleted = found.routinely_deleted().to_vec();
         let topics = found.plan.topics;
         let infos =
@@ -92,7 +91,8 @@ impl UpstreamInventory {
             let log = up.partition(&topic.upstream, id, info).await?;
             let entry = saved.get(topic).and_then(|entries| entries.get(&id));
             let progress =
-                read_progress(&log, info.created_at, entry, &logs, options.follows_history).await?;
+                read_progress(&log, info.created_at, entry, &logs, source.follows_history())
+                    .await?;
             let has_messages = info.partition(id).is_some_and(|row| row.messages_count > 0);
             Ok(((topic.upstream.clone(), id), CopyProgress { has_messages, ..progress }))
         });

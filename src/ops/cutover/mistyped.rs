@@ -10,7 +10,7 @@ use crate::admin_client::{
 };
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
-use crate::config::{MirrorOptions, TopicPlan, nearest};
+use crate::config::{MirrorPlan, TopicPlan, nearest};
 use crate::control::offsets::Rules;
 use crate::iggy_wire::{Reply, Request};
 use crate::ops::clusters::MirrorClusters;
@@ -54,7 +54,7 @@ pub(super) async fn patterns(
 /// them.
 pub(super) async fn groups(
     MirrorClusters { up, down }: &MirrorClusters,
-    options: &MirrorOptions,
+    plan: &MirrorPlan,
     topics: &BTreeSet<TopicPlan>,
     kept: &[String],
 ) -> Result<(), CommandFailure> {
@@ -68,7 +68,7 @@ pub(super) async fn groups(
             groups => groups,
         });
     let Ok(lists) = lists.await else { return Ok(()) };
-    let standalone = Rules::default().with_standalone(&options.standalone_consumers).standalone;
+    let standalone = Rules::default().with_standalone(&plan.standalone_consumers).standalone;
     let standalone: Vec<_> = standalone.iter().map(|consumer| consumer.name()).collect();
     let mut known: Vec<&str> = lists.iter().flatten().map(|group| &*group.name).collect();
     known.extend(standalone.iter().map(|name| &**name));

@@ -62,8 +62,8 @@ pub(super) fn select<'a>(
         let topics = chosen.iter().map(|topic| topic.upstream.clone()).collect();
         mirror = Box::new(TopicsMirror { source: mirror, topics });
     }
-    topics::edit(&mut config, &source.key, |plan, selection| {
-        plan.topics = chosen;
+    topics::edit(&mut config, &source.key, |topics, selection| {
+        *topics = chosen;
         *selection = Selection::default();
     });
     Ok(CutoverScope { config, mirror, warning })

@@ -36,8 +36,7 @@ pub(super) fn check(
 fn is_mirrored(config: &Config, target: &DeadLetterTopic, to: &TopicName) -> bool {
     let Some(plan) = &target.plan else { return false };
     let mut mirrors = config.mirrors.iter().filter(|it| is_same_cluster(&it.to, &target.cluster));
-    let is_matched =
-        mirrors.any(|it| config.mirror_options(&it.key).selection.original_of(to).is_some());
+    let is_matched = mirrors.any(|it| it.selection.original_of(to).is_some());
     plan.routing.admission.is_mirrored(&to.stream, &to.topic)
         || is_matched && !plan.literals().contains(to)
 }

@@ -10,9 +10,8 @@ use crate::admin_client::{
 };
 use crate::batch::{SourceKey, TopicName};
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{Request, TopicInfo};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
 use crate::ops::verify::SavedEntries;
@@ -79,8 +78,7 @@ impl Candidate {
         files: &StateFiles,
         saved: &SavedEntries,
     ) -> Vec<Self> {
-        let options = config.mirror_options(&source.key);
-        let selection = &options.selection;
+        let selection = &source.selection;
         let control = files.control(&source.key);
         let candidate = |original: TopicName, copy: TopicName, record: CopyRecord| {
             let holder = match record {
@@ -265,7 +263,7 @@ impl Candidate {
         let (_, holder) = self.sides(both);
         let TopicName { stream, topic } = self.copy.clone();
         // A retry could delete a new topic of this name, so it must follow another examination.
-        let Err(cause) = holder.attempt(&Call::DeleteTopic { stream, topic }).await else {
+        let Err(cause) = holder.attempt(&Request::DeleteTopic { stream, topic }).await else {
             return Ok(PruneVerdict::Removed);
         };
         if holder.topic(&self.copy).await?.is_none() {

@@ -33,10 +33,9 @@ impl LiveTopic {
         clusters: &MirrorClusters,
         saved: &SavedEntries,
     ) -> Result<Vec<LiveTopic>, AdminError> {
-        let options = config.mirror_options(&source.key);
         let found = topics::discover(config, source, clusters).await?;
         let refused = found.refused.iter().map(|refusal| &refusal.upstream);
-        let refused = refused.filter_map(|name| options.selection.matching(name));
+        let refused = refused.filter_map(|name| source.selection.matching(name));
         let names = found.plan.topics.iter().cloned().chain(refused);
         let topics = try_side_by_side(names, async |name| {
             let Some(info) = clusters.up.topic(&name.upstream).await? else { return Ok(None) };

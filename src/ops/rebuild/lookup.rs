@@ -13,8 +13,7 @@ use crate::admin_client::{
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark;
-use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo, Verify};
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
 use crate::ingest::history::{end_of_last_poll, fingerprint, is_from_deleted_topic};
 use crate::ingest::holes::LastBelow;
 use crate::ops::clusters::{MirrorClusters, with_clusters};
@@ -211,7 +210,7 @@ pub(crate) fn turn_around(
             let origins = mark::origins(groups.iter().map(|group| &*group.name));
             for origin in origins.iter().filter(|origin| origin.has_name(downstream)) {
                 let TopicName { stream, topic } = (*upstream).clone();
-                let delete = Call::DeleteGroup { stream, topic, group: origin.group().into() };
+                let delete = Request::DeleteGroup { stream, topic, group: origin.group().into() };
                 up.call(&delete).await.map_err(|AdminError { cluster, cause }| {
                     let why = format!(
                         "it did not delete the consumer group {:?}, which marks {upstream} as a \

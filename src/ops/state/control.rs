@@ -41,8 +41,7 @@ pub(crate) fn remembering(
     source: &str,
 ) -> ControlState {
     let skips = plan.mirrors.iter().find(|it| *it.key == *source).is_some_and(|mirror| {
-        mirror.initial_offset != InitialOffset::Earliest
-            || plan.mirror_options(&mirror.key).start_time.is_some()
+        mirror.initial_offset != InitialOffset::Earliest || mirror.start_time.is_some()
     });
     let entries = newest_feeds(files.usable().filter(|file| *file.source == *source));
     let destinations = files.control(source).destinations_with(&entries);

@@ -139,7 +139,7 @@ impl Export<'_> {
         }
         control_file::write(self.dir, source, &all.control).map_err(io::Error::other)?;
         losses::write(self.dir, source, &header.losses).map_err(io::Error::other)?;
-        if self.config.imports.contains_key(source) {
+        if self.config.imports().contains_key(source) {
             import::mark(self.dir, source)?;
         }
         let markers = Pauses::new(self.dir, &self.faults);

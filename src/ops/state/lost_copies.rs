@@ -89,7 +89,7 @@ impl LostCopySearch<'_> {
         let key = &*self.mirror.to.key;
         let mut config = config.clone();
         config.load_credentials_of(path, key).map_err(CommandError::Config)?;
-        config.access.retain(|other, _| **other == *key);
+        config.clusters.retain(|other, _| **other == *key);
         let name = &self.topic.1;
         let scope = TopicScope { names: [name.clone()].into(), selections: Vec::new() };
         let read = with_cluster(&config, &config.clusters[key], scope, async |destination| {

@@ -122,11 +122,10 @@ impl RecopyRequest<'_> {
     /// The selected topic and its copy. Either part of its name may contain a slash.
     fn mirrored_topic(&self, config: &Config, mirror: &MirrorPlan) -> Option<TopicPair> {
         let text = self.selection.topic;
-        let options = config.mirror_options(&mirror.key);
         let listed = mirror.topics.iter().find(|it| self.selection.names(&it.upstream)).cloned();
         let mut names =
             text.match_indices('/').map(|(at, _)| TopicName::new(&text[..at], &text[at + 1..]));
-        let topic = listed.or_else(|| names.find_map(|name| options.selection.matching(&name)))?;
+        let topic = listed.or_else(|| names.find_map(|name| mirror.selection.matching(&name)))?;
         Some((topic.upstream, topic.downstream))
     }
 

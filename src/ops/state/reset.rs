@@ -111,7 +111,7 @@ fn write_control(
 pub(super) fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError> {
     let source = args.source.as_str();
     let dir = &plan.daemon.state_dir;
-    let Some(path) = plan.imports.get(source) else { return Ok(()) };
+    let Some(path) = plan.imports().remove(source) else { return Ok(()) };
     let marker = crate::control::import::mark(dir, source).map_err(|error| {
         CommandError::Other(
             Exit::State,

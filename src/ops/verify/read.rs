@@ -159,7 +159,7 @@ impl SourceVerifier<'_> {
         let MirrorClusters { up, down } = self.clusters;
         let is_removed =
             infos.original.as_ref().is_some_and(|it| *partition >= it.partitions_count);
-        if is_removed && self.config.mirror_options(&self.source.key).follows_history {
+        if is_removed && self.source.follows_history() {
             return Ok(VerifyOutcome::of_entry(entry, VerifyVerdict::NothingToCompare));
         }
         let (original, copy) = match identify(entry, infos, self.source) {

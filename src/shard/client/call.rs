@@ -21,11 +21,11 @@ use super::login::LoginState;
 use super::routes::{PrimaryConnection, TopicPartition};
 use super::socket::{PendingRequest, RawReply, ReplyRecipient};
 use crate::batch::TopicName;
+use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::HEADER_LEN;
-use crate::iggy_wire::management::{self, Call as CallRequest};
 use crate::iggy_wire::v010::{Context, PollLimits, Stamps};
-use crate::iggy_wire::{Request, SendTo, ServerError, WireError};
+use crate::iggy_wire::{Reply, Request, SendTo, ServerError, WireError, management, v010};
 use crate::shard::event::{Failure, Ticket};
 use crate::time::Millis;
 
@@ -34,7 +34,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result that a call reports to its caller.
-pub(super) type CallResult = Result<management::Answer, Failure>;
+pub(super) type CallResult = Result<Reply, Failure>;
 
 pub(super) enum RetryDecision {
     Retry,
@@ -42,7 +42,7 @@ pub(super) enum RetryDecision {
 }
 
 pub(super) struct RoutedCall {
-    request: CallRequest,
+    request: Request,
     reply_limit: u32,
     timeout: Duration,
     /// The partition, if the call must go to its primary. A balanced send, which may go to any
@@ -67,26 +67,15 @@ pub(super) struct RoutedCall {
 }
 
 impl RoutedCall {
-    pub fn new(
-        now: Millis,
-        request: CallRequest,
-        reply_limit: u32,
-        timeout: Duration,
-    ) -> RoutedCall {
+    pub fn new(now: Millis, request: Request, reply_limit: u32, timeout: Duration) -> RoutedCall {
         let partition = match &request {
-            CallRequest::Plain(
-                Request::Poll { stream, topic, partition: id, .. }
-                | Request::Send { stream, topic, to: SendTo::Partition(id), .. },
-            )
-            | CallRequest::Offset { stream, topic, partition: id, .. }
-            | CallRequest::StoreOffset { stream, topic, partition: id, .. }
-            | CallRequest::FirstSince { stream, topic, partition: id, .. }
-            | CallRequest::PollSince { stream, topic, partition: id, .. } => {
-                Some((stream, topic, *id))
-            }
-            CallRequest::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
-                Some((stream, topic, 0))
-            }
+            Request::Poll { stream, topic, partition: id, .. }
+            | Request::Send { stream, topic, to: SendTo::Partition(id), .. }
+            | Request::Offset { stream, topic, partition: id, .. }
+            | Request::StoreOffset { stream, topic, partition: id, .. }
+            | Request::FirstSince { stream, topic, partition: id, .. }
+            | Request::PollSince { stream, topic, partition: id, .. } => Some((stream, topic, *id)),
+            Request::Send { stream, topic, to: SendTo::Balanced, .. } => Some((stream, topic, 0)),
             _ => None,
         };
         let partition = partition.map(|(stream, topic, id)| TopicPartition {
@@ -118,9 +107,7 @@ impl RoutedCall {
     pub fn socket_of_last_poll(&self) -> Option<SocketId> {
         let is_poll = matches!(
             self.request,
-            CallRequest::Plain(Request::Poll { .. })
-                | CallRequest::FirstSince { .. }
-                | CallRequest::PollSince { .. }
+            Request::Poll { .. } | Request::FirstSince { .. } | Request::PollSince { .. }
         );
         self.primary.as_ref().filter(|_| is_poll).map(|primary| primary.socket)
     }
@@ -130,7 +117,7 @@ impl RoutedCall {
     }
 
     pub fn is_balanced_send(&self) -> bool {
-        matches!(self.request, CallRequest::Plain(Request::Send { to: SendTo::Balanced, .. }))
+        matches!(self.request, Request::Send { to: SendTo::Balanced, .. })
     }
 
     pub fn is_metadata_change(&self) -> bool {
@@ -143,7 +130,7 @@ impl RoutedCall {
 
     /// Sets the partition of a send that may go to any partition.
     pub fn set_partition(&mut self, id: u32) {
-        if let (CallRequest::Plain(Request::Send { to, .. }), Some(partition)) =
+        if let (Request::Send { to, .. }, Some(partition)) =
             (&mut self.request, &mut self.partition)
         {
             *to = SendTo::Partition(id);
@@ -164,7 +151,7 @@ impl RoutedCall {
         };
         self.last_header_fields = Some(stamps);
         self.frame_to_resend = (!self.is_read()).then(|| frame.clone());
-        let expect = self.request.expected();
+        let expect = Expect::of(&self.request);
         let recipient = ReplyRecipient::Call(ticket);
         let pending = PendingRequest::new(recipient, expect, self.reply_limit, self.timeout);
         let pending = pending.with_resend(self.frame_to_resend.clone()).holdable_if(self.is_read());
@@ -186,14 +173,14 @@ impl RoutedCall {
         let room = self.reply_limit.saturating_sub(HEADER_LEN as u32);
         let max_bytes = room - room / 13;
         let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };
-        Ok((stamps, self.request.encode_0_10(stamps, limits)?))
+        Ok((stamps, v010::encode(&self.request, stamps, limits)?))
     }
 
     /// Decodes the reply to the latest attempt.
     pub fn handle_answer(
         &mut self,
         answer: RawReply,
-    ) -> Result<Result<management::Answer, ServerError>, WireError> {
+    ) -> Result<Result<Reply, ServerError>, WireError> {
         let stamps = self.last_header_fields.expect("a call that is answered was sent");
         let mark = answer.commit_mark.filter(|_| !self.is_read());
         mark.map_or(Ok(()), |mark| stamps.verify(mark, &answer.header))?;

@@ -41,15 +41,14 @@ use self::socket::{PendingRequest, RawReply, ReplyRecipient};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
-use crate::iggy_wire::encode::Outgoing;
+use crate::iggy_wire::encode::{Outgoing, encode};
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{self, Expected};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::session::MalformedReply;
 use crate::iggy_wire::v08::{MAX_POLL_MESSAGES, ReplyHead};
 use crate::iggy_wire::v010::{self, Stamps};
-use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
+use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError, management};
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{Capabilities, ConnEvent, WaitCommand};
 use crate::time::Millis;
@@ -206,44 +205,30 @@ impl Client {
     }
 
     /// Sends a request, which ends in one [`Input::Replied`] with this ticket.
-    pub fn send_request(
-        &mut self,
-        now: Millis,
-        ticket: Ticket,
-        request: &Request,
-        reply_limit: u32,
-        timeout: Duration,
-    ) {
-        self.send_call(now, ticket, management::Call::Plain(request.clone()), reply_limit, timeout);
-    }
-
-    /// Sends any kind of call, such as one about consumer groups. It ends in one [`Input::Replied`]
-    /// with this ticket.
     pub fn send_call(
         &mut self,
         now: Millis,
         ticket: Ticket,
-        call: management::Call,
+        call: Request,
         reply_limit: u32,
         timeout: Duration,
     ) {
-        let asks_for_primary = matches!(call, management::Call::Plain(Request::Primary { .. }));
+        let asks_for_primary = matches!(call, Request::Primary { .. });
         let sent = match &mut self.phase {
             ClientPhase::Direct(socket) => {
                 let envelope = self.socket_pool.login.next_request_envelope(call.is_read());
                 let recipient = ReplyRecipient::Call(ticket);
-                let pending = PendingRequest::new(recipient, call.expected(), reply_limit, timeout)
-                    .holdable_if(call.is_read());
-                let frame = call.encode(envelope);
+                let pending =
+                    PendingRequest::new(recipient, Expect::of(&call), reply_limit, timeout)
+                        .holdable_if(call.is_read());
+                let frame = encode(&call, envelope);
                 frame.map(|frame| self.socket_pool.send(*socket, envelope.number, frame, pending))
             }
             // On 0.10 this client routes each request to the primary by itself. Name the current
             // node as the primary, so that the caller keeps using this connection.
             ClientPhase::Routed(calls) if asks_for_primary => {
                 let primary = Reply::Primary(node_at(&calls.login_node().remote_end));
-                return self
-                    .socket_pool
-                    .report_call_result(ticket, Ok(management::Answer::Plain(primary)));
+                return self.socket_pool.report_call_result(ticket, Ok(primary));
             }
             ClientPhase::Routed(calls) => {
                 calls.push(ticket, RoutedCall::new(now, call, reply_limit, timeout));
@@ -539,7 +524,7 @@ impl Client {
         match (&reply.recipient, &mut self.phase) {
             (&ReplyRecipient::Query(ticket), _) => {
                 let result = match status {
-                    0 => Ok(management::Answer::QueryBody(reply.body)),
+                    0 => Ok(Reply::QueryBody(reply.body)),
                     code => Err(Failure::Refused(code)),
                 };
                 self.socket_pool.report_call_result(ticket, result);
@@ -687,7 +672,7 @@ fn describe_encode_error(error: &WireError) -> String {
     format!("request cannot be encoded: {error}")
 }
 
-fn describe_malformed_reply(expect: Expected, number: u64, error: WireError) -> String {
+fn describe_malformed_reply(expect: Expect, number: u64, error: WireError) -> String {
     MalformedReply { number, what: expect.name(), error }.to_string()
 }
 

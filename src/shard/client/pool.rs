@@ -19,10 +19,9 @@ use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::{
     HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ReplyHeader, ServerHeader,
 };
-use crate::iggy_wire::management;
 use crate::iggy_wire::v08::{ReplyHead, Translated, Translator};
 use crate::iggy_wire::v010::{self, Mark};
-use crate::iggy_wire::{Request, WireError};
+use crate::iggy_wire::{Reply, Request, WireError, management};
 use crate::shard::event::{ConnFailure, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
@@ -155,11 +154,7 @@ impl SocketPool {
     }
 
     /// Reports the end of a call to the client's owner.
-    pub fn report_call_result(
-        &mut self,
-        ticket: Ticket,
-        result: Result<management::Answer, Failure>,
-    ) {
+    pub fn report_call_result(&mut self, ticket: Ticket, result: Result<Reply, Failure>) {
         self.outputs.push_back(ClientOutput::Event(Input::replied(ticket, result)));
     }
 

@@ -24,7 +24,6 @@ use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::ReplyHeader;
-use crate::iggy_wire::management::Expected;
 use crate::iggy_wire::v08::{CreationTimes, Translator};
 use crate::iggy_wire::v010::Mark;
 use crate::shard::event::{ConnFailure, Ticket};
@@ -50,7 +49,7 @@ pub(super) enum ReplyRecipient {
 /// A request that has not been answered yet.
 pub(super) struct PendingRequest {
     recipient: ReplyRecipient,
-    expected_reply: Expected,
+    expected_reply: Expect,
     reply_limit: u32,
     timeout: Duration,
     write_progress: WriteProgress,
@@ -78,7 +77,7 @@ enum WriteProgress {
 /// A whole reply, not decoded yet.
 pub(super) struct RawReply {
     pub recipient: ReplyRecipient,
-    pub expected_reply: Expected,
+    pub expected_reply: Expect,
     pub header: ReplyHeader,
     pub commit_mark: Option<Mark>,
     pub body: Bytes,
@@ -138,7 +137,7 @@ pub(super) struct OpenSocket {
 impl PendingRequest {
     pub fn new(
         recipient: ReplyRecipient,
-        expect: impl Into<Expected>,
+        expect: Expect,
         limit: u32,
         timeout: Duration,
     ) -> PendingRequest {
@@ -175,7 +174,7 @@ impl PendingRequest {
     /// Whether the request writes messages. The server answers it when they are stored, and answers
     /// other requests meanwhile.
     fn is_send(&self) -> bool {
-        matches!(self.expected_reply, Expected::Plain(Expect::Sent { .. }))
+        matches!(self.expected_reply, Expect::Sent { .. })
     }
 
     /// Says whether the request may wait for room on its socket. Only a caller's read may: writes
@@ -352,8 +351,7 @@ impl OpenSocket {
     /// Where the records begin in the body of the announced reply, if it answers a poll.
     pub fn first_record_position(&self) -> Option<usize> {
         let pending = self.pending_requests.get(&self.incoming_reply_header.as_ref()?.0.request)?;
-        (pending.expected_reply == Expected::Plain(Expect::Polled))
-            .then(|| self.dialect.records_at())
+        (pending.expected_reply == Expect::Polled).then(|| self.dialect.records_at())
     }
 
     /// Replaces the status of the reply whose header came last.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use self::rig::{LIMIT, NODES, Rig, TIMEOUT, create_topic, poll, send};
 use crate::batch::TopicName;
 use crate::iggy_wire::frame::{OP_LOGOUT, OP_REGISTER, OP_SEND};
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, Request, SendTo, Verify};
 use crate::loopback::{Fault, Scope, ServerVersion};
 use crate::shard::event::{ConnFailure, Failure, Input};
@@ -280,15 +279,14 @@ fn answered_sends_do_not_hide_a_read_that_is_never_answered() {
 fn reads_are_answered_in_any_order() {
     let mut rig = Rig::new().ready();
     let asked: Vec<_> = (0..4).map(|_| rig.start(&Request::Streams, LIMIT)).collect();
-    let mut seen: Vec<_> =
-        (0..4)
-            .map(|_| match rig.next() {
-                Input::Replied {
-                    ticket, result: Ok(Answer::Plain(Reply::Streams(all))), ..
-                } if all.len() == 1 => ticket,
-                other => panic!("{other:?}"),
-            })
-            .collect();
+    let mut seen: Vec<_> = (0..4)
+        .map(|_| match rig.next() {
+            Input::Replied { ticket, result: Ok(Reply::Streams(all)), .. } if all.len() == 1 => {
+                ticket
+            }
+            other => panic!("{other:?}"),
+        })
+        .collect();
     assert_ne!(seen, asked);
     seen.sort();
     assert_eq!(seen, asked);

@@ -18,7 +18,7 @@ use super::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::batch::TopicName;
 use crate::config::same_address;
 use crate::ingest::evidence::{Evidence, MajorityTopics, TopicScope};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::shard::event::Place;
 use crate::time::{Millis, Now};
 
@@ -258,7 +258,7 @@ impl ClusterSurvey {
 
     fn is_due(&self, node: &SurveyedNode, now: Millis) -> bool {
         let is_unreached = !node.is_configured && node.view.answered_at.is_none();
-        if is_unreached && UnitSabotage::AdvertisedNodesUnused.is_on() {
+        if is_unreached && Sabotage::AdvertisedNodesUnused.is_on() {
             return false;
         }
         let is_resting = is_unreached
@@ -511,7 +511,7 @@ impl ClusterSurvey {
         let in_use = self.nodes.iter().find(|it| Some(&it.view.address) == self.choice.chosen());
         if in_use.is_none_or(|node| node.has_failed || node.is_alias) {
             self.choice.give_up();
-        } else if UnitSabotage::NodeNeverLeft.is_on() {
+        } else if Sabotage::NodeNeverLeft.is_on() {
             return;
         }
         let mut candidates = Vec::new();
@@ -589,9 +589,9 @@ impl ClusterSurvey {
 /// How old a commit can be that no answering node shows. The followers of a leader that has stopped
 /// learn of its last commits only when they elect another one.
 fn hidden_period(may_be_electing: bool) -> Duration {
-    if may_be_electing && !UnitSabotage::ElectionIgnored.is_on() {
+    if may_be_electing && !Sabotage::ElectionIgnored.is_on() {
         ELECTION_TIMEOUT + COMMIT_DELAY
-    } else if UnitSabotage::CommitDelayIgnored.is_on() {
+    } else if Sabotage::CommitDelayIgnored.is_on() {
         Duration::ZERO
     } else {
         COMMIT_DELAY

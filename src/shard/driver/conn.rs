@@ -30,7 +30,6 @@ use super::{tcp, traffic};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::Call;
 use crate::pacing::is_bulk;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{
@@ -111,14 +110,9 @@ impl Dial {
 }
 
 impl Conn {
-    /// Starts to connect and to log in. The result arrives as an event.
-    pub fn open(dial: Dial) -> Conn {
-        Conn::open_with_session_cache(dial, SessionCache::default())
-    }
-
-    /// Like [`Conn::open`], but reuses the protocol version and the sessions of earlier connections
-    /// to the cluster.
-    pub(super) fn open_with_session_cache(dial: Dial, session_cache: SessionCache) -> Conn {
+    /// Starts to connect and to log in. The result arrives as an event. The cache has the protocol
+    /// version and the sessions of earlier connections to the cluster.
+    pub fn open(dial: Dial, session_cache: SessionCache) -> Conn {
         let shared = Rc::new(ConnState {
             client: RefCell::new(dial.new_client(session_cache)),
             dial_options: dial,
@@ -136,16 +130,8 @@ impl Conn {
         Conn { shared }
     }
 
-    /// Sends a request, whose result arrives as an event. See
-    /// [`crate::shard::event::Output::Request`].
-    pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
-        self.shared.with_client(|client, now| {
-            client.send_request(now, ticket, request, reply_limit, timeout)
-        });
-    }
-
-    /// Sends any kind of call, such as one about consumer groups. Its result arrives as an event.
-    pub(super) fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
+    /// Sends a request, whose result arrives as an event.
+    pub fn call(&self, ticket: Ticket, call: Request, reply_limit: u32, timeout: Duration) {
         self.shared
             .with_client(|client, now| client.send_call(now, ticket, call, reply_limit, timeout));
     }
@@ -188,6 +174,7 @@ impl Conn {
     }
 
     /// The number of replies so far that matched no outstanding request.
+    #[cfg(test)]
     pub fn strays(&self) -> u64 {
         self.shared.unmatched_reply_count.get()
     }

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use super::conn::{Conn, Dial};
 use super::queue::EventQueue;
 use crate::config::ClusterPlan;
+use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::{
     BodyAction, Client, ClientOutput, SessionCache, SocketId, parse_handshake_header,
@@ -64,7 +64,7 @@ const NOW: Millis = Millis(0);
 
 impl IggyConn {
     /// See [`Conn::call`].
-    pub fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
+    pub fn call(&self, ticket: Ticket, call: Request, reply_limit: u32, timeout: Duration) {
         match self {
             IggyConn::Socket(conn) => conn.call(ticket, call, reply_limit, timeout),
             IggyConn::InProcess(conn) => conn.call(ticket, call, reply_limit),
@@ -93,7 +93,7 @@ impl InProcessConn {
         opened
     }
 
-    fn call(&self, ticket: Ticket, call: Call, reply_limit: u32) {
+    fn call(&self, ticket: Ticket, call: Request, reply_limit: u32) {
         let timeout = self.cluster.request_timeout;
         self.drive(|client, now| client.send_call(now, ticket, call, reply_limit, timeout));
     }
@@ -182,7 +182,6 @@ mod tests {
     use super::*;
     use crate::config::Credentials;
     use crate::iggy_wire::frame::OP_REGISTER;
-    use crate::iggy_wire::management::Answer;
     use crate::iggy_wire::{Reply, Request};
     use crate::loopback::{InProcessBroker, Tally};
     use crate::shard::event::{ConnFailure, ConnId, Failure, Input};
@@ -225,6 +224,7 @@ mod tests {
             request_timeout: Duration::from_secs(5),
             settle: crate::config::Settle::always(Duration::from_secs(2)),
             allow_untested_server: false,
+            access: Default::default(),
         };
         let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().expect("a runtime");
         runtime.block_on(async {
@@ -256,12 +256,8 @@ mod tests {
             conn.call(Ticket(1), create.clone().into(), 4096);
             conn.call(Ticket(2), create.clone().into(), 4096);
             let replies = seen();
-            let [
-                Input::Replied {
-                    ticket: Ticket(1), result: Ok(Answer::Plain(Reply::Done)), ..
-                },
-                again,
-            ] = &replies[..]
+            let [Input::Replied { ticket: Ticket(1), result: Ok(Reply::Done), .. }, again] =
+                &replies[..]
             else {
                 panic!("{replies:?}")
             };

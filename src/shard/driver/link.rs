@@ -27,7 +27,7 @@ use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::decode::MOST_NODES;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{Answer, Call, offset_route};
+use crate::iggy_wire::management::offset_route;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::TcpRoundTrip;
 use crate::shard::client::{MAX_IN_FLIGHT, SessionCache};
@@ -87,9 +87,9 @@ impl Link {
         request: &Request,
         limit: u32,
     ) -> Result<Reply, CallError> {
-        let answer = self.shared.call_within(&Call::Plain(request.clone()), limit).await;
+        let answer = self.shared.call_within(&request.clone(), limit).await;
         self.place = self.shared.place();
-        answer.map(Answer::into_reply)
+        answer
     }
 
     /// Closes the connection, if any, and waits for its end.
@@ -250,14 +250,15 @@ impl SharedLink {
 
     /// Sends one call, over a new connection if there is none. Group memberships end with the
     /// connection, without notice.
-    pub async fn call(&self, call: &Call) -> Result<Answer, CallError> {
+    pub async fn call(&self, call: &Request) -> Result<Reply, CallError> {
         let limit = match call {
-            Call::Plain(Request::Streams | Request::Topics { .. })
-            | Call::FirstSince { .. }
-            | Call::StreamIds
-            | Call::StreamTotals
-            | Call::TopicIds { .. }
-            | Call::Users => MESSAGE_LIMIT,
+            Request::Streams
+            | Request::Topics { .. }
+            | Request::FirstSince { .. }
+            | Request::StreamIds
+            | Request::StreamTotals
+            | Request::TopicIds { .. }
+            | Request::Users => MESSAGE_LIMIT,
             _ => REPLY_LIMIT,
         };
         let answer = self.call_within(call, limit).await;
@@ -270,7 +271,7 @@ impl SharedLink {
     }
 
     /// Like [`SharedLink::call`], with this reply limit.
-    pub async fn call_within(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {
+    pub async fn call_within(&self, call: &Request, limit: u32) -> Result<Reply, CallError> {
         if self.is_crowded() && may_use_any_connection(call) {
             let failed_dials = self.state.borrow().failed_dials;
             self.connect(failed_dials).await?;
@@ -312,9 +313,9 @@ impl SharedLink {
         link
     }
 
-    async fn call_on_own_connection(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {
+    async fn call_on_own_connection(&self, call: &Request, limit: u32) -> Result<Reply, CallError> {
         let _caller = self.caller_token.clone();
-        let is_store = matches!(call, Call::StoreOffset { .. });
+        let is_store = matches!(call, Request::StoreOffset { .. });
         let failed_dials = self.state.borrow().failed_dials;
         let mut _change_turn = None;
         if !call.is_read() && !is_store {
@@ -339,14 +340,14 @@ impl SharedLink {
                 self.leave_follower(&session, searches).await;
                 // Another caller may be moving the link.
                 drop(self.permit().await);
-                let is_portable = !call.is_read() && !matches!(call, Call::LeaveGroup { .. });
+                let is_portable = !call.is_read() && !matches!(call, Request::LeaveGroup { .. });
                 if is_portable && !session.is_usable() && repeats < MAX_REPEATS {
                     repeats += 1;
                     continue;
                 }
             } else if !call.is_read() {
                 self.handle_write_result(&session, &answer);
-            } else if let Ok(Answer::Plain(Reply::Cluster(roster))) = &answer {
+            } else if let Ok(Reply::Cluster(roster)) = &answer {
                 self.state.borrow_mut().roster.clone_from(roster);
             }
             return answer;
@@ -380,7 +381,7 @@ impl SharedLink {
     /// On 0.9 only the metadata leader takes a join, and only the partition's primary a store. A
     /// connection to the primary therefore borrows this session's membership. `None` if the
     /// cluster names no other node; its edge releases never do.
-    async fn store_at_primary(&self, call: &Call) -> Option<Result<Answer, CallError>> {
+    async fn store_at_primary(&self, call: &Request) -> Option<Result<Reply, CallError>> {
         let query = call.route_query().filter(|_| !self.needs_logout())?;
         let (primary, attach) = offset_route(&self.query(&query).await.ok()?).ok()?;
         let place = self.place()?;
@@ -390,7 +391,7 @@ impl SharedLink {
             let failed_dials = link.state.borrow().failed_dials;
             link.connect(failed_dials).await?;
             link.query(&attach).await?;
-            link.call_within(call, REPLY_LIMIT).await.map(|_| Answer::Done)
+            link.call_within(call, REPLY_LIMIT).await.map(|_| Reply::Done)
         };
         // The cluster is reachable, and its other primaries may be.
         Some(stored.await).filter(|stored| !matches!(stored, Err(CallError::Unreachable(_))))
@@ -443,7 +444,7 @@ impl SharedLink {
 
     /// Leaves a node that could not commit a write, because it may have lost its peers. The other
     /// requests in flight still get their replies.
-    fn handle_write_result(&self, session: &Session, answer: &Result<Answer, CallError>) {
+    fn handle_write_result(&self, session: &Session, answer: &Result<Reply, CallError>) {
         let state = &mut *self.state.borrow_mut();
         let is_current = state.session.as_deref().is_some_and(|own| std::ptr::eq(own, session));
         let Some(place) = state.place.clone().filter(|_| is_current && self.home.is_none()) else {
@@ -579,14 +580,14 @@ impl SharedLink {
 
 /// Whether the call is a read that does not depend on its connection. A read of a consumer group's
 /// offset does, because only a member may make it.
-fn may_use_any_connection(call: &Call) -> bool {
+fn may_use_any_connection(call: &Request) -> bool {
     use Request::{Poll, Topic, Topics};
-    matches!(call, Call::Plain(Poll { .. } | Topic { .. } | Topics { .. }) | Call::Groups { .. })
+    matches!(call, Poll { .. } | Topic { .. } | Topics { .. } | Request::Groups { .. })
 }
 
 async fn ask_roster(session: &Session) -> Result<Vec<Node>, CallError> {
-    let answer = session.call(Call::Plain(Request::ClusterMetadata), REPLY_LIMIT, None).await?;
-    Ok(if let Reply::Cluster(roster) = answer.into_reply() { roster } else { Vec::new() })
+    let answer = session.call(Request::ClusterMetadata, REPLY_LIMIT, None).await?;
+    Ok(if let Reply::Cluster(roster) = answer { roster } else { Vec::new() })
 }
 
 /// The server's error, if it has refused the request.

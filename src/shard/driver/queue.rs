@@ -38,10 +38,7 @@ impl EventQueue {
         !self.inputs.borrow().is_empty()
     }
 
-    pub(crate) fn has_input_where(&self, is_wanted: impl Fn(&Input) -> bool) -> bool {
-        self.inputs.borrow().iter().any(is_wanted)
-    }
-
+    #[cfg(test)]
     pub(crate) fn pop_input(&self) -> Option<Input> {
         self.inputs.borrow_mut().pop_front()
     }

@@ -55,7 +55,7 @@ struct Handle {
 impl ResolverThread {
     /// For the clusters of a configuration: uses the system's resolver, and reads their
     /// authorities now.
-    pub(crate) fn for_clusters(plans: &BTreeMap<Arc<str>, AccessPlan>) -> io::Result<Self> {
+    pub(crate) fn for_clusters(plans: &BTreeMap<Arc<str>, Arc<ClusterPlan>>) -> io::Result<Self> {
         let thread = Self::start()?;
         thread.reload(plans, &plans.keys().cloned().collect());
         Ok(thread)
@@ -65,14 +65,18 @@ impl ResolverThread {
     /// the others again. Blocks.
     pub(crate) fn reload(
         &self,
-        plans: &BTreeMap<Arc<str>, AccessPlan>,
+        plans: &BTreeMap<Arc<str>, Arc<ClusterPlan>>,
         changed: &BTreeSet<Arc<str>>,
     ) {
         let Ok(handle) = &self.0 else { return };
         for key in changed {
-            handle.send(Request::Replace(key.clone(), plans.get(key).map(Loaded::read)));
+            handle.send(Request::Replace(
+                key.clone(),
+                plans.get(key).map(|it| Loaded::read(&it.access)),
+            ));
         }
-        let kept = plans.iter().filter(|(key, plan)| !changed.contains(*key) && plan.has_files());
+        let kept =
+            plans.iter().filter(|(key, plan)| !changed.contains(*key) && plan.access.has_files());
         for (key, _) in kept {
             let (reply, pending) = reply::pair(handle.signal.clone());
             handle.send(Request::Access(key.clone(), reply));

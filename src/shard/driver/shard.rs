@@ -35,7 +35,7 @@ use super::spills::Spills;
 use super::wake::{Listener, yield_once};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::ClusterPlan;
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::Request;
 use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
 use crate::shard::event::{
     ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Ticket, Wake,
@@ -366,10 +366,7 @@ impl EventLoop {
                 }
             }
             Output::Request { conn, ticket, request, reply_limit, timeout } => {
-                self.send_call(conn, ticket, Call::Plain(request), reply_limit, timeout);
-            }
-            Output::Call { conn, ticket, call, reply_limit, timeout } => {
-                self.send_call(conn, ticket, *call, reply_limit, timeout);
+                self.send_call(conn, ticket, request, reply_limit, timeout);
             }
             Output::Persist { source, generation, image } => {
                 if self.sources_with_new_loss.remove(&source) || self.lease_fence.is_shared(&source)
@@ -404,7 +401,14 @@ impl EventLoop {
         self.unsent_control_messages.push_back(message);
     }
 
-    fn send_call(&self, conn: ConnId, ticket: Ticket, call: Call, limit: u32, timeout: Duration) {
+    fn send_call(
+        &self,
+        conn: ConnId,
+        ticket: Ticket,
+        call: Request,
+        limit: u32,
+        timeout: Duration,
+    ) {
         match self.conns.get(&conn) {
             Some(conn) => conn.call(ticket, call, limit, timeout),
             // The connection has ended, and the pipeline has not seen that event yet.
@@ -437,7 +441,7 @@ impl EventLoop {
         };
         let session_cache = self.session_caches.entry(cluster.clone()).or_default().clone();
         let peer = match &self.make_broker {
-            None => IggyConn::Socket(Conn::open_with_session_cache(dial, session_cache)),
+            None => IggyConn::Socket(Conn::open(dial, session_cache)),
             Some(make) => {
                 let broker = self.in_process_brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));

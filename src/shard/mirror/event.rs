@@ -1,6 +1,5 @@
 //! The messages that the control thread sends to a mirror feed.
 
-use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{Recopy, StopCause};
 use crate::statefile::held_topics::TopicHold;
@@ -35,8 +34,6 @@ pub(crate) enum MirrorEvent {
     /// The topic matches a wildcard in `include`, so its deletion is not a fault. The event is sent
     /// before the feed is added.
     Discovered,
-    /// The source has `on_history_changed = "follow"`. The event is sent before the feed is added.
-    FollowsHistory,
     /// The upstream topic with this creation time has another name now, under which the source
     /// copies it from its first message. Its backlog is therefore no loss.
     Renamed(u64),
@@ -55,9 +52,6 @@ pub(crate) enum MirrorEvent {
     Forget,
     /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.
     Hold(Option<TopicHold>),
-    /// The source's settings that the released `MirrorPlan` has no field for. The event is sent
-    /// before the feed is added, and only if a setting differs from its default.
-    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, connections: MaxConnections },
     /// The bytes per second that all feeds of the source on this shard may read together.
     Rate(u64),
 }

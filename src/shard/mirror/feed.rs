@@ -57,6 +57,8 @@ pub(crate) struct Feed {
 impl Feed {
     pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Feed {
         let resume = Resume::new(spec.downstream_created_at);
+        let mut poller = FeedPoller::default();
+        poller.read_ahead.max_connections = spec.plan.max_upstream_connections;
         let mut parts = MirrorFeedComponents::new(spec, ctx);
         if let Some(gap) = parts.checkpoint.deleted_backlog() {
             parts.upstream.reader_mut().saw_end(gap.last + 1);
@@ -67,7 +69,7 @@ impl Feed {
             parts,
             resume,
             kept_copy: KeptCopyCheck::default(),
-            poller: FeedPoller::default(),
+            poller,
             read_back: ReadBack::default(),
             durable_position,
             control_findings: TopicLookupFindings::default(),
@@ -745,8 +747,7 @@ impl Feed {
                 findings.empty_topic_partition_count = Some(partitions)
             }
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
-            MirrorEvent::FollowsHistory
-            | MirrorEvent::Renamed(_)
+            MirrorEvent::Renamed(_)
             | MirrorEvent::RenamedHere(_)
             | MirrorEvent::EndAfterRename { .. }
             | MirrorEvent::Discovered
@@ -760,11 +761,6 @@ impl Feed {
             }
             MirrorEvent::Forget => self.parts.checkpoint.forget(),
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
-            MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
-                self.poller.read_ahead.max_connections = connections;
-                self.parts.bad_records.set_policy(on_bad_record);
-                self.parts.upstream.set_throttled(is_throttled);
-            }
             MirrorEvent::Rate(rate) => self.parts.upstream.throttle.new_rate = Some(rate),
         }
     }

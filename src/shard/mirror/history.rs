@@ -20,7 +20,7 @@ use crate::ingest::history::{end_of_log_shown, fingerprint, is_from_deleted_topi
 use crate::ingest::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
@@ -30,14 +30,6 @@ use crate::statefile::control::StopCause;
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
-
-/// The source's `on_history_changed`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Policy {
-    Fail,
-    Restart,
-    Follow,
-}
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +42,7 @@ pub(crate) enum NewCopyCause {
 
 pub(crate) struct UpstreamHistory {
     node: UpstreamNode,
-    policy: Policy,
+    policy: OnHistoryChanged,
     topic: UpstreamTopic,
     /// The doubt whether the topic still has the copied log.
     judge: Judge,
@@ -80,10 +72,7 @@ impl UpstreamHistory {
         let topic = spec.plan.topics[spec.topic].upstream.clone();
         UpstreamHistory {
             node: UpstreamNode { plan: spec.plan.clone(), topic, conn },
-            policy: match spec.plan.on_history_changed {
-                OnHistoryChanged::Fail => Policy::Fail,
-                OnHistoryChanged::Restart => Policy::Restart,
-            },
+            policy: spec.plan.on_history_changed,
             topic: UpstreamTopic::new(spec),
             judge: Judge::default(),
             witness: Witness::default(),
@@ -130,7 +119,7 @@ impl UpstreamHistory {
     }
 
     pub fn follows_changes(&self) -> bool {
-        self.policy == Policy::Follow
+        self.policy == OnHistoryChanged::Follow
     }
 
     /// Takes those events of the control thread that concern the upstream topic.
@@ -143,7 +132,6 @@ impl UpstreamHistory {
                     self.accounts.restore_closed();
                 }
             }
-            MirrorEvent::FollowsHistory => self.policy = Policy::Follow,
             MirrorEvent::Renamed(created_at) => self.accounts.handle_renamed(created_at),
             MirrorEvent::RenamedHere(created_at) => {
                 self.renamed_here = Some(created_at);
@@ -389,7 +377,7 @@ impl UpstreamHistory {
                 .entry_with_position()
                 .is_some_and(|it| created_at < it.upstream_created_at)
             && ![self.renamed_here, Some(self.topic.created_at())].contains(&Some(created_at))
-            && !UnitSabotage::OlderTopicFollowed.is_on()
+            && !Sabotage::OlderTopicFollowed.is_on()
     }
 
     fn accept_lookup(
@@ -638,7 +626,7 @@ impl UpstreamHistory {
         detail: String,
         cause: Option<StopCause>,
     ) -> Flow {
-        if self.policy == Policy::Fail {
+        if self.policy == OnHistoryChanged::Fail {
             return Break(FeedTransition::Fail { reason, detail, cause });
         }
         self.new_copy_cause = Some(NewCopyCause::HistoryChanged);

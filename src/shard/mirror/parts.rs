@@ -18,7 +18,6 @@ use crate::batch::{FeedId, Fingerprint, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, Run, Verify, record};
 use crate::pacing::PacedTransfer;
@@ -220,8 +219,8 @@ impl MirrorFeedComponents {
             upstream: Upstream::new(&spec, ctx, &backoff),
             destination: Destination::new(&spec, ctx, &backoff),
             buffers: FeedBuffers::new(spec.id),
+            bad_records: BadRecords::new(&spec.plan.on_bad_record),
             checkpoint: MirrorCheckpoint::new(spec, ctx.now.mono),
-            bad_records: BadRecords::default(),
             health: FeedHealth::new(ctx.now),
             rtt: RttEstimator::default(),
             backoff,
@@ -289,7 +288,7 @@ impl MirrorFeedComponents {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        request: impl Into<Call>,
+        request: Request,
         purpose: RequestPurpose,
         limit: u64,
     ) {
@@ -305,13 +304,13 @@ impl MirrorFeedComponents {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        request: impl Into<Call>,
+        request: Request,
         purpose: RequestPurpose,
         limit: u64,
     ) {
         if purpose == RequestPurpose::Send {
             let is_second = std::mem::replace(&mut self.is_sending, true);
-            assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
+            assert!(!is_second || Sabotage::WindowOfTwo.is_on(), "I2: two sends in flight");
         }
         if purpose == RequestPurpose::Poll
             && self.config.plan.verify_checksums
@@ -386,7 +385,8 @@ impl MirrorFeedComponents {
     /// Polls upstream for the messages that were appended at or after `time`.
     pub fn poll_since(&mut self, ctx: &mut Ctx<'_>, time: UnixMicros, count: u32, limit: u64) {
         let TopicName { stream, topic } = self.config.topic.upstream.clone();
-        let poll = Call::PollSince { stream, topic, partition: self.config.partition, time, count };
+        let poll =
+            Request::PollSince { stream, topic, partition: self.config.partition, time, count };
         self.request_on_conn(ctx, self.upstream.conn(), poll, RequestPurpose::Poll, limit);
     }
 
@@ -438,7 +438,7 @@ impl MirrorFeedComponents {
     /// has passed.
     pub fn lost_send_settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
         let until = self.checkpoint.lost_send_at()? + self.destination.settle_time(ctx);
-        (ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored)).then_some(until)
+        (ctx.now.mono < until && !Sabotage::LateAppendIgnored.is_on()).then_some(until)
     }
 
     /// Requests the oversize permit once a poll is due and the feed holds no other messages.

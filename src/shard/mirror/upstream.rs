@@ -56,6 +56,9 @@ impl Upstream {
         let conn = ctx.conns.assign(options, ctx.now.mono, backoff.clone());
         let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
         let mut reader = Reader::new(verify);
+        let mut throttle = Throttle::default();
+        throttle.is_enabled = plan.max_bytes_per_second.is_some();
+        reader.keeps_partial_records = throttle.is_enabled;
         reader.set_known_since(spec.saved.is_some().then_some(ctx.now.mono));
         Upstream {
             first_conn: conn,
@@ -66,7 +69,7 @@ impl Upstream {
             reader,
             previous_cursor: 0,
             history: UpstreamHistory::new(spec, conn),
-            throttle: Throttle::default(),
+            throttle,
             is_topic_verified: false,
             next_recorded_gap: None,
         }
@@ -191,13 +194,6 @@ impl Upstream {
     /// Whether the source has `max_bytes_per_second`.
     pub fn is_throttled(&self) -> bool {
         self.throttle.is_enabled
-    }
-
-    /// Sets whether the source has a rate limit. If so, the reader also keeps partial records
-    /// instead of reading them again, so that no message counts twice towards the limit.
-    pub fn set_throttled(&mut self, is_throttled: bool) {
-        self.throttle.is_enabled = is_throttled;
-        self.reader.keeps_partial_records = is_throttled;
     }
 
     /// Whether the feed may poll for messages to copy without looking up the topic first.

@@ -20,7 +20,6 @@ use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{ClusterPlan, MirrorPlan, same_address};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
@@ -710,7 +709,7 @@ impl Conns {
     pub(crate) fn send_request(
         &mut self,
         conn: ConnId,
-        request: impl Into<Call>,
+        request: Request,
         reply_limit: u64,
         waiter: waiter::RequestOrigin,
         out: &mut Vec<Output>,
@@ -721,10 +720,7 @@ impl Conns {
         self.slots[conn.0 as usize].requests_in_flight += 1;
         let reply_limit = u32::try_from(reply_limit).unwrap_or(u32::MAX);
         let timeout = self.slot(conn).cluster.request_timeout;
-        out.push(match request.into() {
-            Call::Plain(request) => Output::Request { conn, ticket, request, reply_limit, timeout },
-            call => Output::Call { conn, ticket, call: Box::new(call), reply_limit, timeout },
-        });
+        out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
         ticket
     }
 

@@ -49,7 +49,6 @@ use crate::commit::lane::Saved;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
@@ -257,7 +256,7 @@ impl Pipeline {
             Input::ConnUp { conn, place, .. } => self.handle_conn_up(conn, place, out),
             Input::ConnDown { conn, cause } => self.handle_conn_down(now, conn, &cause, out),
             Input::Replied { ticket, result, scan } => {
-                self.handle_reply(now, ticket, result.map(Answer::into_reply), scan, out);
+                self.handle_reply(now, ticket, result, scan, out);
             }
             Input::Conn(event) => self.handle_conn_event(now, event, out),
             Input::Persisted { source, generation, result } => {

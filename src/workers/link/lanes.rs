@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, Verify};
 use crate::ingest::iggy_routed::io::LinkAnswer;
 use crate::pacing::Delivery;
@@ -35,14 +34,14 @@ impl Lanes {
         &self,
         first: &SharedLink,
         count: usize,
-        poll: &Call,
+        poll: &Request,
         limit: u32,
     ) -> Option<(LinkAnswer, Delivery)> {
         self.close_unused();
         self.open_missing(first, count);
         let (index, link) = self.take_least_busy(first, count)?;
         let dials = first.dial_count();
-        let answer = match link.call_within(poll, limit).await.map(Answer::into_reply) {
+        let answer = match link.call_within(poll, limit).await {
             Ok(Reply::Polled(polled)) if begins_as_asked(poll, &polled) => {
                 // While the first connection lasts, the server has not restarted.
                 let is_same = first.dial_count() == dials && link.place() == first.place();
@@ -98,8 +97,8 @@ impl Lanes {
     }
 }
 
-fn begins_as_asked(poll: &Call, polled: &Polled) -> bool {
-    let Call::Plain(Request::Poll { from, .. }) = poll else { return false };
+fn begins_as_asked(poll: &Request, polled: &Polled) -> bool {
+    let Request::Poll { from, .. } = poll else { return false };
     let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
     records.first().is_some_and(|record| PollFrom::Offset(record.first_offset()) == *from)
 }

@@ -12,7 +12,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::config::{ClusterPlan, Credentials, Settle};
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{PollFrom, Reply, Request};
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
@@ -138,6 +137,7 @@ fn cluster(addresses: &[&str]) -> ClusterPlan {
         request_timeout: Duration::from_millis(200),
         settle: Settle::always(Duration::from_secs(2)),
         allow_untested_server: false,
+        access: Default::default(),
     }
 }
 
@@ -158,7 +158,7 @@ impl Client {
         let conn = ConnId(1);
         let events_here = events.clone();
         let dial = Dial { conn, cluster, node: None, events: events_here, resolver };
-        let conn = Conn::open(dial);
+        let conn = Conn::open(dial, Default::default());
         Client { conn, events }
     }
     async fn up(address: &str) -> Client {
@@ -196,7 +196,7 @@ impl Client {
         match self.next().await {
             Input::Replied { ticket: Ticket(seen), result, .. } => {
                 assert_eq!(seen, ticket);
-                result.map(Answer::into_reply)
+                result
             }
             other => panic!("not a reply: {other:?}"),
         }
@@ -209,10 +209,10 @@ impl Client {
             from: PollFrom::Offset(0),
             count: 10,
         };
-        self.conn.request(Ticket(ticket), &request, reply_limit, timeout);
+        self.conn.call(Ticket(ticket), request, reply_limit, timeout);
     }
     fn send(&self, ticket: u64, timeout: Duration) {
-        self.conn.request(Ticket(ticket), &sample_send(), 4096, timeout);
+        self.conn.call(Ticket(ticket), sample_send(), 4096, timeout);
     }
 }
 

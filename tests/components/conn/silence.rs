@@ -184,7 +184,7 @@ fn a_peer_that_stops_reading_is_noticed_while_writing() {
             assert!(peer.ended_by_reset());
         });
         let client = Client::up(&address).await;
-        client.conn.request(Ticket(0), &large_send(48 << 20), 4096, SHORT);
+        client.conn.call(Ticket(0), large_send(48 << 20), 4096, SHORT);
         assert_eq!(client.replied(0).await.expect_err("stuck"), Failure::TimedOut);
         assert_eq!(client.down().await, ConnFailure::Silent(SHORT));
         server.join().expect("reset");

@@ -19,6 +19,7 @@ pub fn cluster(key: &str) -> Arc<ClusterPlan> {
         request_timeout: 10 * SECOND,
         settle: Settle { configured: 2 * SECOND, several: 10 * SECOND },
         allow_untested_server: false,
+        access: Default::default(),
     })
 }
 
@@ -48,8 +49,8 @@ pub fn plan() -> MirrorPlan {
         on_destination_lost: OnDestinationLost::Fail,
         on_nonempty_destination: OnNonemptyDestination::Fail,
         on_missing_upstream: OnMissingUpstream::Wait,
-        on_bad_record: OnBadRecord::Fail,
         on_corrupt_state: OnCorruptState::Fail,
+        ..MirrorPlan::example()
     }
 }
 

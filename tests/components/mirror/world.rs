@@ -10,7 +10,6 @@ use std::time::Duration;
 use crate::batch::{FeedId, OffsetMap};
 use crate::config::budget::SHARD_RESERVE;
 use crate::config::{ClusterPlan, MirrorPlan, TopicPlan};
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::session::{Credentials, Delivery, Session};
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo, Verify, build, record};
 use crate::loopback::core::{Core, Delivery as How, Effect, Inbound, Settings};

@@ -10,7 +10,6 @@ use crate::config::{Config, MirrorPlan, Partitions, SecretError, Secrets};
 use crate::control::paths::PathControllers;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::command::{Node, PartitionInfo, Polled, TopicInfo};
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo, Verify, record as record_of};
 use crate::ingest::postgres_cdc::Spill;
 use crate::shard::event::{
@@ -415,7 +414,7 @@ impl Driver {
             Err(Failure::Malformed(_) | Failure::TooLarge { .. }) => true,
             _ => false,
         };
-        self.events.push(Input::replied(asked.ticket, result.map(Answer::Plain)));
+        self.events.push(Input::replied(asked.ticket, result));
         if ends {
             self.cut(asked.conn, ConnFailure::Protocol("as was said".into()));
         }

@@ -22,7 +22,7 @@ use self::host::{Disk, Habits};
 use self::state::{Config, Upstream};
 use self::world::World;
 use crate::coordination::store::{Txn, Write};
-use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
+use crate::sabotage::{Sabotage, choose};
 use crate::sim::seeds::{self, first_words, quietly, variable};
 
 const SEEDS: u64 = 100;
@@ -74,14 +74,14 @@ fn a_seed_decides_everything_in_a_group() {
 #[test]
 fn every_broken_member_is_caught() {
     let bugs = [
-        (UnitSabotage::WriteWithoutOwner, "by a former owner"),
-        (UnitSabotage::WriteWithoutRevision, "goes back"),
-        (UnitSabotage::LeaseWithoutMargin, "two members may send"),
-        (UnitSabotage::ClaimBesideRival, "two configurations"),
+        (Sabotage::WriteWithoutOwner, "by a former owner"),
+        (Sabotage::WriteWithoutRevision, "goes back"),
+        (Sabotage::LeaseWithoutMargin, "two members may send"),
+        (Sabotage::ClaimBesideRival, "two configurations"),
     ];
     let caught = seeds::on_all_cores(bugs.len(), |n| {
         let (bug, words) = bugs[n];
-        IN_UNIT_TEST.set(Some(bug));
+        choose(Some(bug));
         let fails =
             |seed: &u64| quietly(|| faults::run(*seed, false)).is_err_and(|it| it.contains(words));
         (bug, (0..10 * SEEDS).find(fails))

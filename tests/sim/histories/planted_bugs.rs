@@ -1,27 +1,21 @@
 //! Breaks each rule of the judge in turn, and requires that a story or a seed fails in each engine.
 
-use crate::sabotage::{self, IN_UNIT_TEST, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage, choose};
 
 use crate::sim::histories::directed::STORIES;
 use crate::sim::histories::engine::Engine;
 use crate::sim::histories::random::run_seed;
 use crate::sim::seeds;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bug {
-    Unit(UnitSabotage),
-    Daemon(Sabotage),
-}
-
-const BUGS_OF_BOTH_ENGINES: [Bug; 8] = [
-    Bug::Daemon(Sabotage::ForkNotNoticed),
-    Bug::Daemon(Sabotage::EmptyAnswerIsReset),
-    Bug::Unit(UnitSabotage::StartFallIgnored),
-    Bug::Unit(UnitSabotage::AppendTimeIgnored),
-    Bug::Unit(UnitSabotage::ContradictionUnconfirmed),
-    Bug::Unit(UnitSabotage::MinorityShowsStart),
-    Bug::Unit(UnitSabotage::MinorityShowsFork),
-    Bug::Unit(UnitSabotage::MinorityConfirmsPurge),
+const BUGS_OF_BOTH_ENGINES: [Sabotage; 8] = [
+    Sabotage::ForkNotNoticed,
+    Sabotage::EmptyAnswerIsReset,
+    Sabotage::StartFallIgnored,
+    Sabotage::AppendTimeIgnored,
+    Sabotage::ContradictionUnconfirmed,
+    Sabotage::MinorityShowsStart,
+    Sabotage::MinorityShowsFork,
+    Sabotage::MinorityConfirmsPurge,
 ];
 
 /// Returns the first story or seed that fails, and why.
@@ -34,15 +28,11 @@ fn find_failure(engine: Engine) -> Option<(String, String)> {
     in_story.or_else(|| (0..100).find_map(in_seed))
 }
 
-fn assert_all_are_caught(engine: Engine, bugs: &[Bug]) {
+fn assert_all_are_caught(engine: Engine, bugs: &[Sabotage]) {
     let escaped = seeds::on_all_cores(bugs.len(), |number| {
         let bug = bugs[number];
-        match bug {
-            Bug::Unit(bug) => IN_UNIT_TEST.set(Some(bug)),
-            Bug::Daemon(bug) => sabotage::choose(Some(bug)),
-        }
+        sabotage::choose(Some(bug));
         let failure = find_failure(engine);
-        IN_UNIT_TEST.set(None);
         sabotage::choose(None);
         let Some((place, why)) = failure else { return Some(bug) };
         seeds::show(&format!("{engine:?}, {bug:?}, {place}: {}", seeds::first_words(&why, 100)));
@@ -54,7 +44,7 @@ fn assert_all_are_caught(engine: Engine, bugs: &[Bug]) {
 #[test]
 fn each_is_caught_in_a_plain_mirror() {
     // Only a plain mirror has the policy `"follow"`.
-    let own = [Bug::Unit(UnitSabotage::OlderTopicFollowed)];
+    let own = [Sabotage::OlderTopicFollowed];
     assert_all_are_caught(Engine::Plain, &[&BUGS_OF_BOTH_ENGINES[..], &own].concat());
 }
 

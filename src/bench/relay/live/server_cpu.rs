@@ -12,8 +12,7 @@ use crate::admin_client::{AdminClient, side_by_side};
 use crate::bench::procfs;
 use crate::bench::relay::direct_access::DirectAccess;
 use crate::bench::relay::real::ClusterClient;
-use crate::iggy_wire::ServerError;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::driver::link::refusal;
 
 /// Why the CPU time of a server is not known.
@@ -87,9 +86,9 @@ fn ask(cluster: &ClusterClient) -> Result<f64, UnknownCpu> {
 
 async fn ask_nodes(client: &AdminClient) -> Result<f64, UnknownCpu> {
     let links = ClusterClient::node_links(client);
-    let answers = side_by_side(links, async |link| link.call(&Call::Stats).await).await;
+    let answers = side_by_side(links, async |link| link.call(&Request::Stats).await).await;
     let percents = answers.iter().map(|answer| match answer {
-        Ok(Answer::QueryBody(body)) => cpu_percent(body).ok_or(UnknownCpu::Unreported),
+        Ok(Reply::QueryBody(body)) => cpu_percent(body).ok_or(UnknownCpu::Unreported),
         _ if refusal(answer).is_some_and(ServerError::is_unauthorized) => {
             Err(UnknownCpu::Forbidden)
         }

@@ -83,11 +83,11 @@ impl Cluster {
     }
 
     pub fn has_gateway(&self) -> bool {
-        self.config.access.values().any(|access| !access.gateways.is_empty())
+        self.config.clusters.values().any(|it| !it.access.gateways.is_empty())
     }
 
     pub fn has_tls(&self) -> bool {
-        self.config.access.values().any(|access| access.tls.is_some())
+        self.config.clusters.values().any(|it| it.access.tls.is_some())
     }
 }
 

@@ -13,7 +13,6 @@ use crate::bench::error::BenchError;
 use crate::cli::report;
 use crate::config::{Durability, TopicDefaults};
 use crate::fanout::ensure::topic_options;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Reply, Request, ServerError};
 
 /// A server creates at most this many partitions in one request.
@@ -115,7 +114,7 @@ impl OwnStream {
 
     pub fn delete_topics(&self, topics: &[String], partitions: u32) -> Result<(), BenchError> {
         self.for_each_topic(topics, partitions, async |client, stream, topic| {
-            client.call(&Call::DeleteTopic { stream, topic }).await.map(drop)
+            client.call(&Request::DeleteTopic { stream, topic }).await.map(drop)
         })
     }
 
@@ -192,7 +191,7 @@ async fn create_once(client: &AdminClient, request: Request) -> Result<(), Admin
 
 async fn delete(client: &AdminClient, stream: Arc<str>) -> Result<(), AdminError> {
     let begun = Instant::now();
-    let call = Call::DeleteStream { stream };
+    let call = Request::DeleteStream { stream };
     loop {
         match client.call(&call).await {
             Err(error) if error.is_not_found() => return Ok(()),

@@ -11,7 +11,6 @@ use super::client::{ClusterClient, Pending};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::bench::error::BenchError;
 use crate::bench::relay::direct_access::PartitionName;
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Relay, Request, SendTo};
 
 const MAX_SENDS_IN_FLIGHT: usize = 64;
@@ -79,7 +78,7 @@ impl RecordSender {
 /// Offers a send to the nodes in turn, and returns the time until one has acked it.
 async fn deliver(
     client: &AdminClient,
-    send: &Call,
+    send: &Request,
     primary: &AtomicUsize,
 ) -> Result<Duration, AdminError> {
     let begun = Instant::now();

@@ -4,9 +4,8 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::batch::TopicName;
-use crate::config::ConsumerId;
 use crate::config::selection::NamePattern;
-use crate::config::{BadRecordPolicy, Config, ConfigErrors, SystemSecrets};
+use crate::config::{Config, ConfigErrors, ConsumerId, OnBadRecord, SystemSecrets};
 use crate::time::Timestamp;
 
 const ALL: &str = "include = [{ stream = \"*\", topic = \"*\" }]";
@@ -65,7 +64,7 @@ fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
     )
     .unwrap();
     let copy = |stream, topic| {
-        let plan = config.mirror_options("m").selection.matching(&TopicName::new(stream, topic));
+        let plan = config.mirrors[0].clone().selection.matching(&TopicName::new(stream, topic));
         plan.map(|plan| plan.downstream.to_string())
     };
     assert_eq!(copy("shop", "ev").as_deref(), Some("store/c-ev"));
@@ -80,7 +79,7 @@ fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
 fn a_star_stands_anywhere_in_a_name_and_in_both_directions() {
     let keys = "include = [{ stream = \"eu-*-shop\", topic = \"orders*\" }]\n\
                 exclude = [{ stream = \"*\", topic = \"*-dlq\" }]\ntopic_prefix = \"c.\"";
-    let forward = parse(keys).unwrap().mirror_options("m").selection.clone();
+    let forward = parse(keys).unwrap().mirrors[0].clone().selection.clone();
     let back = forward.reversed();
     for (stream, topic, is_copied) in [
         ("eu-1-shop", "orders", true),
@@ -114,8 +113,8 @@ fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
     let keys = "on_bad_record = \"dead_letter\"\nmax_bytes_per_second = \"2MiB\"\n\
                 topic_prefix = \"c-\"\n\
                 initial_offset = \"1970-01-01T01:00:01+01:00\"\nsync_consumer_offsets = true";
-    let options = parse(&format!("{ALL}\n{keys}\n{letters}")).unwrap().mirror_options("m");
-    assert_eq!(options.on_bad_record, BadRecordPolicy::DeadLetter(TopicName::new("ops", "bad")));
+    let options = parse(&format!("{ALL}\n{keys}\n{letters}")).unwrap().mirrors[0].clone();
+    assert_eq!(options.on_bad_record, OnBadRecord::DeadLetter(TopicName::new("ops", "bad")));
     assert_eq!(options.max_bytes_per_second, Some(2 << 20));
     assert_eq!(options.start_time, Some(Timestamp(1_000_000_000)));
     assert_eq!(options.sync_consumer_offsets.map(|every| every.as_secs()), Some(10));
@@ -130,8 +129,11 @@ fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
 #[test]
 fn standalone_consumers_are_names_or_ids() {
     let with = |value: &str| format!("{ALL}\nstandalone_consumers = {value}");
-    let options = parse(&with("[\"7\", 7, 7]")).unwrap().mirror_options("m");
-    assert_eq!(options.standalone_consumers, [ConsumerId::Name("7".into()), ConsumerId::Number(7)]);
+    let options = parse(&with("[\"7\", 7, 7]")).unwrap().mirrors[0].clone();
+    assert_eq!(
+        *options.standalone_consumers,
+        [ConsumerId::Name("7".into()), ConsumerId::Number(7)]
+    );
     for value in ["\"mailer\"", "[\"\"]", "[-1]", "[4294967296]", "[true]"] {
         refuses(&with(value), "names of 1 to 255 bytes");
     }

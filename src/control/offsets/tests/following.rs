@@ -7,7 +7,7 @@ impl Servers {
     fn follow_with(
         &mut self,
         cancel_at: usize,
-        before: impl FnMut(&mut Servers, Side, &Call) -> Option<Ending>,
+        before: impl FnMut(&mut Servers, Side, &Request) -> Option<Ending>,
     ) -> Report {
         let rules = Rules { follows: true, ..Rules::default() };
         let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
@@ -94,7 +94,7 @@ fn a_consumer_that_commits_just_before_the_join_is_not_advanced() {
     let mut servers = Servers::followed();
     servers.g(Side::Upstream).offset = Some(8);
     let report = servers.follow_with(usize::MAX, |servers, _, call| {
-        if matches!(call, Call::JoinGroup { .. }) {
+        if matches!(call, Request::JoinGroup { .. }) {
             servers.g(Side::Downstream).offset = Some(15);
         }
         None
@@ -118,7 +118,7 @@ fn a_consumer_that_commits_just_before_the_join_is_not_rewound() {
     let mut servers = Servers::followed();
     servers.g(Side::Upstream).offset = Some(1);
     servers.follow_with(usize::MAX, |servers, _, call| {
-        if matches!(call, Call::JoinGroup { .. }) {
+        if matches!(call, Request::JoinGroup { .. }) {
             servers.g(Side::Downstream).offset = Some(17);
         }
         None
@@ -132,7 +132,7 @@ fn a_group_that_gains_a_member_is_not_deleted() {
     let mut servers = Servers::followed();
     servers.groups[0].clear();
     servers.follow_with(usize::MAX, |servers, _, call| {
-        if matches!(call, Call::Offset { .. }) {
+        if matches!(call, Request::Offset { .. }) {
             servers.g(Side::Downstream).consumers = 1;
         }
         None
@@ -147,7 +147,7 @@ fn one_empty_answer_of_upstream_rewinds_nothing() {
         let is_first_read = servers.calls.len() == 1;
         is_first_read.then(|| {
             servers.calls.push((side, call.clone()));
-            Ok(Answer::Offset(None))
+            Ok(Reply::Offset(None))
         })
     });
     assert_eq!(servers.g(Side::Downstream).offset, Some(14));
@@ -163,7 +163,7 @@ fn a_purge_that_the_feed_has_not_followed_rewinds_nothing_and_is_no_obstacle() {
             let info = TopicInfo { partitions: vec![row], ..topic_info(1) };
             let copy = TopicInfo { partitions_count: 2, ..info.clone() };
             let reply = Reply::Topic(Some(if side == Side::Upstream { info } else { copy }));
-            matches!(call, Call::Plain(_)).then_some(Ok(Answer::Plain(reply)))
+            matches!(call, Request::Topic { .. }).then_some(Ok(reply))
         });
         assert!(report.readiness().obstacles.is_empty() && report.wider.len() == 1);
         assert_eq!(servers.g(Side::Downstream).offset, Some(14));

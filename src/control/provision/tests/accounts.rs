@@ -56,12 +56,11 @@ impl Mirror {
              include = [{{ stream = \"s\", topic = \"*\" }}]\n{keys}"
         );
         let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
-        let options = config.mirror_options("m");
         let now = Now { mono: Millis(0), wall: UnixMicros(fleet::EPOCH) };
-        let plan = (config.mirrors[0].clone(), &*options);
+        let plan = config.mirrors[0].clone();
         let mut machine = Provisioner::new(now, plan, saved, control, 1);
         let mut destinations = Destinations::default();
-        machine.discover(now, &options.selection, saved, &mut destinations, 1);
+        machine.discover(now, &config.mirrors[0].selection, saved, &mut destinations, 1);
         let upstream = [("t".into(), topic(10, &[20, 10]))].into();
         Mirror { machine, destinations, upstream, copies: None, now, losses: Vec::new() }
     }
@@ -92,14 +91,14 @@ impl Mirror {
             for (_, queued) in calls {
                 let topics = self.upstream.clone().into_iter();
                 let topics = topics.map(|(name, info)| TopicInfo { name, ..info });
-                queued.answer(Ok(Answer::Plain(Reply::Topics(topics.collect()))));
+                queued.answer(Ok(Reply::Topics(topics.collect())));
             }
         });
         let losses = self.machine.handle_listed(self.now, listed, &mut self.destinations);
         self.losses.extend(losses.iter().map(|loss| loss.count));
     }
 
-    fn answer(&mut self, side: Side, call: &Call) -> Result<Answer, CallError> {
+    fn answer(&mut self, side: Side, call: &Request) -> Result<Reply, CallError> {
         let topics = match (side, &mut self.copies) {
             (Side::Upstream, _) => &mut self.upstream,
             (Side::Downstream, Some(copies)) => copies,
@@ -109,16 +108,14 @@ impl Mirror {
             }
         };
         Ok(match call {
-            Call::Plain(Request::Topic { topic, .. }) => {
-                Answer::Plain(Reply::Topic(topics.get(&**topic).cloned()))
-            }
-            Call::Plain(Request::CreatePartitions { add, .. }) => {
+            Request::Topic { topic, .. } => Reply::Topic(topics.get(&**topic).cloned()),
+            Request::CreatePartitions { add, .. } => {
                 topics.values_mut().for_each(|info| info.partitions_count += add);
-                Answer::Plain(Reply::Done)
+                Reply::Done
             }
-            Call::Plain(_) => Answer::Plain(Reply::Cluster(Vec::new())),
-            Call::Groups { .. } => Answer::Groups(Vec::new()),
-            _ => Answer::Done,
+            Request::ClusterMetadata => Reply::Cluster(Vec::new()),
+            Request::Groups { .. } => Reply::Groups(Vec::new()),
+            _ => Reply::Done,
         })
     }
 

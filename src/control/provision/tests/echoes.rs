@@ -17,7 +17,7 @@ fn resume(fleet: &mut Fleet, clusters: [usize; 2]) {
         upstream_created_at: fleet.topic(0, "x").created_at,
         ..saved("x", 0, fleet.topic(1, "x").created_at)
     };
-    fleet.start_with(clusters, None, &Default::default(), (&[entry], &Default::default()));
+    fleet.start_with(clusters, None, &MirrorPlan::example(), (&[entry], &Default::default()));
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn a_copy_whose_marks_are_removed_is_no_longer_skipped() {
 #[test]
 fn without_groups_a_listed_topic_is_copied_with_one_warning_and_a_pattern_waits() {
     let faults: [Override; 2] = [
-        |call| matches!(call, Call::Groups { .. }).then_some(Err(Failure::Refused(41))),
-        |call| matches!(call, Call::CreateGroup { .. }).then_some(Err(Failure::Refused(41))),
+        |call| matches!(call, Request::Groups { .. }).then_some(Err(Failure::Refused(41))),
+        |call| matches!(call, Request::CreateGroup { .. }).then_some(Err(Failure::Refused(41))),
     ];
     for (case, prefix) in [(0, None), (1, None), (0, Some("")), (1, Some(""))] {
         let mut fleet = Fleet::default();
@@ -177,7 +177,7 @@ fn without_groups_a_listed_topic_is_copied_with_one_warning_and_a_pattern_waits(
 fn no_feed_starts_while_the_outcome_of_its_mark_is_unknown() {
     let mut fleet = Fleet::default();
     fleet.fault =
-        Some(|it| matches!(it, Call::CreateGroup { .. }).then_some(Err(Failure::TimedOut)));
+        Some(|it| matches!(it, Request::CreateGroup { .. }).then_some(Err(Failure::TimedOut)));
     fleet.create(0, "x", 1);
     fleet.start([0, 1], None);
     fleet.run(10, 0);
@@ -198,7 +198,7 @@ fn a_skipped_copy_costs_no_write_of_its_own() {
     fleet.run(1, 0);
     fleet.daemons.clear();
     // The first sight is saved before the origin is looked up.
-    fleet.fault = Some(|it| matches!(it, Call::Groups { .. }).then_some(Err(Failure::TimedOut)));
+    fleet.fault = Some(|it| matches!(it, Request::Groups { .. }).then_some(Err(Failure::TimedOut)));
     fleet.start([1, 0], Some("west."));
     fleet.run(1, 0);
     fleet.daemons[0].machine.records().handle_saved();

@@ -9,7 +9,7 @@ use crate::shard::event::CallError;
 pub const EPOCH: u64 = 1_000_000_000_000;
 
 /// The result of a call, if it is not the cluster's.
-pub type Override = fn(&Call) -> Option<Result<Answer, Failure>>;
+pub type Override = fn(&Request) -> Option<Result<Reply, Failure>>;
 
 /// A topic of one partition.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Fleet {
     pub clusters: [BTreeMap<String, Stored>; 3],
     pub daemons: Vec<Daemon>,
     /// Every call but the lookups.
-    pub calls: Vec<Call>,
+    pub calls: Vec<Request>,
     pub fault: Option<Override>,
     mono: u64,
     creations: u64,
@@ -69,19 +69,20 @@ impl Fleet {
 
     /// Starts a daemon that lists the topic `x`, or has a pattern with this prefix.
     pub fn start(&mut self, clusters: [usize; 2], prefix: Option<&'static str>) {
-        self.start_with(clusters, prefix, &MirrorOptions::default(), (&[], &Default::default()));
+        self.start_with(clusters, prefix, &MirrorPlan::example(), (&[], &Default::default()));
     }
 
     pub fn start_with(
         &mut self,
         clusters: [usize; 2],
         prefix: Option<&'static str>,
-        options: &MirrorOptions,
+        settings: &MirrorPlan,
         (saved, control): (&[FeedState], &ControlState),
     ) {
         let topics = prefix.map_or_else(|| vec![names("x", "x")], |_| Vec::new());
         let plan = MirrorPlan { topics, initial_offset: InitialOffset::Earliest, ..plan(&[]) };
-        let plan = (Arc::new(plan), options);
+        let MirrorPlan { sync_topic_options, start_time, .. } = *settings;
+        let plan = Arc::new(MirrorPlan { sync_topic_options, start_time, ..plan });
         let seed = self.daemons.len() as u64;
         let machine = Provisioner::new(self.now(), plan, saved, control, seed);
         let (feeds, notices) = Default::default();
@@ -106,7 +107,7 @@ impl Fleet {
 
     /// Lets the only daemon make all the requests that it can, and then answers them, until it has
     /// no more. Returns the calls of each round trip.
-    pub fn run_side_by_side(&mut self) -> Vec<Vec<Call>> {
+    pub fn run_side_by_side(&mut self) -> Vec<Vec<Request>> {
         let now = self.now();
         let mut round_trips = Vec::new();
         loop {
@@ -146,7 +147,7 @@ impl Fleet {
         let NextCall::Ask { topic, side, call } = machine.next_call(now) else { return false };
         let fault = self.fault.and_then(|fault| fault(&call));
         let answer = fault.unwrap_or_else(|| self.apply(clusters[side as usize], &call));
-        self.calls.extend(Some(call).filter(|call| !matches!(call, Call::Plain(_))));
+        self.calls.extend(Some(call).filter(is_check));
         let Daemon { machine, feeds, notices, .. } = &mut self.daemons[index];
         machine.handle_answer(now, &topic, answer.map_err(CallError::Failed));
         for output in machine.take_outputs() {
@@ -165,31 +166,30 @@ impl Fleet {
         true
     }
 
-    fn apply(&mut self, cluster: usize, call: &Call) -> Result<Answer, Failure> {
+    fn apply(&mut self, cluster: usize, call: &Request) -> Result<Reply, Failure> {
         let reply = match call {
-            Call::Plain(Request::Topic { topic, .. }) => {
+            Request::Topic { topic, .. } => {
                 Reply::Topic(self.clusters[cluster].get(&**topic).map(describe))
             }
-            Call::Plain(Request::CreateTopic { topic, options, .. }) => {
+            Request::CreateTopic { topic, options, .. } => {
                 let expiry = options.iter().find(|it| it.key == "message_expiry");
                 self.create(cluster, topic, 0).expiry = expiry.map_or(0, number);
                 Reply::Done
             }
-            Call::Plain(Request::DescribeTopicOptions) => {
+            Request::DescribeTopicOptions => {
                 Reply::Options(["message_expiry", "compression_algorithm"].map(option).into())
             }
-            Call::Plain(_) => Reply::Done,
-            Call::Groups { topic, .. }
-            | Call::CreateGroup { topic, .. }
-            | Call::DeleteGroup { topic, .. }
-            | Call::UpdateTopic { topic, .. }
-            | Call::FirstSince { topic, .. } => {
+            Request::Groups { topic, .. }
+            | Request::CreateGroup { topic, .. }
+            | Request::DeleteGroup { topic, .. }
+            | Request::UpdateTopic { topic, .. }
+            | Request::FirstSince { topic, .. } => {
                 let stored = self.clusters[cluster].get_mut(&**topic);
                 return manage(stored.ok_or(Failure::Refused(2010))?, call);
             }
-            other => panic!("a provisioner does not ask {other:?}"),
+            _ => Reply::Done,
         };
-        Ok(Answer::Plain(reply))
+        Ok(reply)
     }
 
     /// The reasons of a daemon's findings.
@@ -211,18 +211,18 @@ fn number(option: &TopicOption) -> u64 {
     option.value.parse().expect("a number")
 }
 
-fn manage(stored: &mut Stored, call: &Call) -> Result<Answer, Failure> {
+fn manage(stored: &mut Stored, call: &Request) -> Result<Reply, Failure> {
     match call {
-        Call::CreateGroup { group, .. } => {
+        Request::CreateGroup { group, .. } => {
             stored.groups.insert(group.to_string()).then_some(()).ok_or(Failure::Refused(5004))?;
         }
-        Call::DeleteGroup { group, .. } => {
+        Request::DeleteGroup { group, .. } => {
             stored.groups.take(&**group).ok_or(Failure::Refused(5003))?;
         }
-        Call::UpdateTopic { options, .. } => stored.expiry = number(&options[0]),
-        Call::FirstSince { time, .. } => {
+        Request::UpdateTopic { options, .. } => stored.expiry = number(&options[0]),
+        Request::FirstSince { time, .. } => {
             let first = (0..).zip(&stored.messages).find(|(_, at)| **at >= time.0);
-            return Ok(Answer::Offset(first.map(|(offset, _)| offset)));
+            return Ok(Reply::Offset(first.map(|(offset, _)| offset)));
         }
         _ => {
             let group = |name: &String| GroupInfo {
@@ -230,10 +230,10 @@ fn manage(stored: &mut Stored, call: &Call) -> Result<Answer, Failure> {
                 members: 0,
                 may_be_external: false,
             };
-            return Ok(Answer::Groups(stored.groups.iter().map(group).collect()));
+            return Ok(Reply::Groups(stored.groups.iter().map(group).collect()));
         }
     }
-    Ok(Answer::Done)
+    Ok(Reply::Done)
 }
 
 fn describe(stored: &Stored) -> TopicInfo {

@@ -11,7 +11,7 @@ const HOUR: u64 = 3_600_000_000;
 fn copied(prefix: Option<&'static str>, sync_topic_options: Option<bool>) -> Fleet {
     let mut fleet = Fleet::default();
     fleet.create(0, "x", 1).expiry = 24 * HOUR;
-    let options = MirrorOptions { sync_topic_options, ..MirrorOptions::default() };
+    let options = MirrorPlan { sync_topic_options, ..MirrorPlan::example() };
     fleet.start_with([0, 1], prefix, &options, (&[], &ControlState::default()));
     fleet.run(1, 0);
     fleet.daemons[0].notices.clear();
@@ -26,7 +26,7 @@ fn change(fleet: &mut Fleet, hours: u64, seconds: u64) -> u64 {
 }
 
 fn updates(fleet: &Fleet) -> usize {
-    fleet.calls.iter().filter(|call| matches!(call, Call::UpdateTopic { .. })).count()
+    fleet.calls.iter().filter(|call| matches!(call, Request::UpdateTopic { .. })).count()
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_refused_or_unseen_update_is_repeated_slowly_or_never() {
     let cases: [(Override, usize, &[&str]); 3] = [
         (|it| is_update(it, Err(Failure::Refused(41))), 3, &["options_differ"]),
         (|it| is_update(it, Err(Failure::Refused(4042))), 1, &["options_differ"]),
-        (|it| is_update(it, Ok(Answer::Done)), 3, &[]),
+        (|it| is_update(it, Ok(Reply::Done)), 3, &[]),
     ];
     for (fault, count, reasons) in cases {
         let mut fleet = copied(Some(""), None);
@@ -79,8 +79,8 @@ fn a_refused_or_unseen_update_is_repeated_slowly_or_never() {
     }
 }
 
-fn is_update(call: &Call, result: Result<Answer, Failure>) -> Option<Result<Answer, Failure>> {
-    matches!(call, Call::UpdateTopic { .. }).then_some(result)
+fn is_update(call: &Request, result: Result<Reply, Failure>) -> Option<Result<Reply, Failure>> {
+    matches!(call, Request::UpdateTopic { .. }).then_some(result)
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn other_messages_in_a_partition_without_a_position_are_kept_after_a_restart() {
         downstream_created_at: create(1),
         ..FeedState::fresh(name.clone(), name, 1)
     };
-    let options = MirrorOptions { sync_topic_options: Some(true), ..MirrorOptions::default() };
+    let options = MirrorPlan { sync_topic_options: Some(true), ..MirrorPlan::example() };
     fleet.start_with([0, 1], None, &options, (&[entry], &ControlState::default()));
     assert_eq!((change(&mut fleet, 1, 120), fleet.reasons(0)), (24, vec!["options_differ"]));
 }

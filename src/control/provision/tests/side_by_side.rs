@@ -20,10 +20,10 @@ fn five_hundred_topics_start_in_few_round_trips_and_each_mark_follows_its_creati
     for (number, calls) in round_trips.iter().enumerate() {
         for call in calls {
             match call {
-                Call::Plain(Request::CreateTopic { topic, .. }) => {
+                Request::CreateTopic { topic, .. } => {
                     assert_eq!(created_in.insert(topic, number), None, "{topic}");
                 }
-                Call::CreateGroup { topic, .. } => assert_eq!(number, created_in[topic] + 3),
+                Request::CreateGroup { topic, .. } => assert_eq!(number, created_in[topic] + 3),
                 _ => {}
             }
         }

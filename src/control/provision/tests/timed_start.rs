@@ -7,7 +7,7 @@ use crate::time::Timestamp;
 /// Starts a daemon at this many microseconds after the model's start.
 fn start(fleet: &mut Fleet, after: i64, control: &ControlState) {
     let start_time = Some(Timestamp((EPOCH.cast_signed() + after) * 1000));
-    let options = MirrorOptions { start_time, ..MirrorOptions::default() };
+    let options = MirrorPlan { start_time, ..MirrorPlan::example() };
     fleet.daemons.clear();
     fleet.start_with([0, 1], None, &options, (&[], control));
     fleet.run(1, 0);
@@ -44,7 +44,7 @@ fn a_saved_start_holds_until_the_time_is_changed() {
     let saved = file(&mut fleet);
     fleet.calls.clear();
     start(&mut fleet, -20, &saved);
-    assert!(!fleet.calls.iter().any(|call| matches!(call, Call::FirstSince { .. })));
+    assert!(!fleet.calls.iter().any(|call| matches!(call, Request::FirstSince { .. })));
     start(&mut fleet, -10, &saved);
     assert_eq!(offset(&mut fleet), Some(2));
 }
@@ -64,7 +64,7 @@ fn a_time_to_come_is_waited_for() {
 fn a_server_that_answers_no_message_yet_fixes_no_start() {
     let mut fleet = three_messages();
     fleet.fault =
-        Some(|it| matches!(it, Call::FirstSince { .. }).then_some(Ok(Answer::Offset(None))));
+        Some(|it| matches!(it, Request::FirstSince { .. }).then_some(Ok(Reply::Offset(None))));
     start(&mut fleet, -20, &ControlState::default());
     assert_eq!((offset(&mut fleet), fleet.reasons(0)), (None, vec!["waiting_upstream"]));
     fleet.fault = None;

@@ -9,7 +9,7 @@ use crate::fanout::queues::QueueId;
 use crate::fanout::stamp::MessageStamp;
 use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
 use crate::iggy_wire::{Polled, Record, Relay, Verify, record};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// Beyond this many uncovered batches, the newest ones share an offset (I5).
@@ -85,7 +85,7 @@ impl ReadBackPartition {
     /// Where a replay must read from. `None`: it must skip nothing.
     pub fn start(&self) -> Option<u64> {
         let next = self.next.filter(|_| self.unsafe_below.is_none())?;
-        if UnitSabotage::LatestEndSaved.is_on() {
+        if Sabotage::LatestEndSaved.is_on() {
             return Some(next);
         }
         Some(self.uncovered.values().map(|(offset, _)| *offset).fold(next, u64::min))

@@ -11,7 +11,7 @@ use super::QueryResult;
 use super::sessions::{CaptureQueryPurpose, CaptureSession};
 use super::snapshots::TableSnapshots;
 use crate::batch::KnownTable;
-use crate::config::{CaptureOptions, CaptureSettings, EnvelopePlan, TableName};
+use crate::config::{CaptureSettings, EnvelopePlan, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows, Staleness};
@@ -41,7 +41,7 @@ impl TableCopies {
         TableCopies { plan, migrations, partitions, needs_query: false, has_warned_of_limit: false }
     }
 
-    pub fn use_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
+    pub fn use_options(&mut self, options: &CaptureSettings, has_row_headers: bool) {
         let operations = self.plan.operations;
         self.migrations.may_remove_rows = operations.delete && operations.truncate;
         self.migrations.promises_copies = options.has_initial_snapshot && has_row_headers;

@@ -45,9 +45,7 @@ use super::ids::RowIds;
 use super::setup::{self, RowMoves, Session, Step, Watch, failover, of_skipped_changes};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
-use crate::config::{
-    CaptureOptions, CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName,
-};
+use crate::config::{CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::postgres::columns::redact;
@@ -186,15 +184,16 @@ impl PostgresCdc {
         self.capture_stream.saved_slot_state.is_from_iggy_connector = true;
     }
 
-    pub fn use_slot_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
+    pub fn use_slot_options(&mut self, has_row_headers: bool) {
+        let options = &self.plan;
         self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
         self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
         self.capture_stream.saved_slot_state.copies.use_options(options, has_row_headers);
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
-    pub fn restore_snapshots(&mut self, saved: SavedSnapshots, options: &CaptureOptions) {
-        self.capture_stream.snapshots.restore(saved, options);
+    pub fn restore_snapshots(&mut self, saved: SavedSnapshots) {
+        self.capture_stream.snapshots.restore(saved, &self.plan);
     }
 
     fn replication_input_state(&self) -> Input {
@@ -332,7 +331,7 @@ impl PostgresCdc {
             snapshots.rewind(cx);
         }
         let mut system_id = done.system_id;
-        if sabotage::is(Sabotage::AckedResentAnew) && progress.unacked_batch_count() > 0 {
+        if Sabotage::AckedResentAnew.is_on() && progress.unacked_batch_count() > 0 {
             slot.discard_unacked_batches(cx, progress);
             system_id += 1;
         }

@@ -153,9 +153,7 @@ impl WalProgress {
     /// row's transaction has not ended yet.
     pub fn record_sealed_batch(&mut self, id: BatchId, last: Option<(TxHead, u64)>, messages: u64) {
         let end = match last {
-            Some((tx, _)) if sabotage::is(Sabotage::LsnPerRow) => {
-                Position::at(Lsn(tx.final_lsn.0 + 1))
-            }
+            Some((tx, _)) if Sabotage::LsnPerRow.is_on() => Position::at(Lsn(tx.final_lsn.0 + 1)),
             Some((tx, ordinal)) => {
                 tx.position_after(self.last_received_commit_end, ordinal, self.config_hash)
             }

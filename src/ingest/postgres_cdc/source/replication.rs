@@ -344,7 +344,7 @@ impl CaptureStream {
     ) -> Result<(), String> {
         match self.wal_progress.abandon_extent(oldest, through)? {
             AbandonExtent::Through(batch, end) => {
-                if sabotage::is(Sabotage::StaleWatermarkAfterAbandon) {
+                if Sabotage::StaleWatermarkAfterAbandon.is_on() {
                     while self.wal_progress.pop_acked_batch(batch + 1).is_some() {}
                 }
                 self.snapshots.abandon(cx, batch);
@@ -391,7 +391,7 @@ impl CaptureStream {
     }
 
     fn is_between_transactions(&self) -> bool {
-        self.reader.stream_decoder.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
+        self.reader.stream_decoder.is_between() || Sabotage::KeepaliveInTransaction.is_on()
     }
 
     /// The state machine that decides the standby status updates, if a replication stream is open.

@@ -8,6 +8,7 @@
 //! tidegate_no_key  string  why the key is missing: none, excluded or unknown
 //! ```
 
+use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::moved::MOVED_ROW_ORDINAL_BIT;
@@ -90,7 +91,11 @@ impl RowHeaders {
         if let Some(why) = self.no_key_reason.or_else(unknown) {
             encode_header(out, "tidegate_no_key", why);
         } else if !encode_header(out, KEY, &String::from_utf8_lossy(json)) {
-            encode_header(out, KEY, &format!("sha256:{:x}", Sha256::digest(json.as_slice())));
+            encode_header(
+                out,
+                KEY,
+                &format!("sha256:{:x}", Bytes::copy_from_slice(&Sha256::digest(json.as_slice()))),
+            );
         }
         json.clear();
         json.shrink_to(MAX_KEPT_BYTES);

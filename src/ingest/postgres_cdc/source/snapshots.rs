@@ -18,9 +18,7 @@ use super::sessions::CaptureSession;
 use super::truncates::Truncates;
 use super::{CaptureResult, QueryResult};
 use crate::batch::FeedId;
-use crate::config::{
-    CaptureOptions, CaptureSettings, ColumnFilter, ColumnRules, Decoder, TableName,
-};
+use crate::config::{CaptureSettings, ColumnFilter, ColumnRules, Decoder, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnId, PgEvent};
 use crate::ingest::pg_session;
@@ -102,7 +100,7 @@ impl TableSnapshots {
         }
     }
 
-    pub fn restore(&mut self, mut saved: saved::Snapshots, options: &CaptureOptions) {
+    pub fn restore(&mut self, mut saved: saved::Snapshots, options: &CaptureSettings) {
         self.excluded.clone_from(&options.snapshot_exclude);
         let is_excluded = |it: &saved::TableSnapshot| {
             !it.is_requested && self.excluded.iter().any(|table| table.covers(&it.schema, &it.name))

@@ -28,7 +28,7 @@ pub(super) fn findings(config: &Config, inventory: &Inventory) -> Vec<Finding> {
     let routed = config.routed.iter().map(|source| &source.delivery.to.key);
     let destinations: BTreeSet<_> = mirrored.chain(routed).collect();
     let automatic = destinations.into_iter().filter(|key| {
-        let access = config.access.get(*key);
+        let access = config.clusters.get(*key).map(|it| &it.access);
         access.is_none_or(|access| access.congestion_control == CongestionControl::Auto)
     });
     automatic

@@ -56,7 +56,7 @@ pub(super) async fn ask(
     is_imported: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
-    let settings = source.capture_options().map(|it| (it.failover, it.snapshot_exclude.clone()));
+    let settings = source.capture().map(|it| (it.failover, it.snapshot_exclude.clone()));
     let (failover, snapshot_exclude) = settings.unwrap_or_default();
     let moves = Some(RowMoves::of(&source.delivery));
     let columns = source.delivery.columns.clone();

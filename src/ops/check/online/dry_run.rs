@@ -94,24 +94,17 @@ pub(crate) async fn ask(
         return Err(peer(format!("cluster {}: {READ_ONLY_REASON}", listed.to.key)));
     }
     let plan = &selected.plan;
-    let options = config.mirror_options(&listed.key);
     let control = files.control(&plan.key).without_superseded(&saved);
-    let mut preview = Preview::new(plan, &options, &saved, &control);
+    let mut preview = Preview::new(plan, &saved, &control);
     let by_topic = by_topic(&saved);
-    let follows_history = options.follows_history;
-    let mirror = validate::MirrorFacts {
-        inventory: &inventory,
-        control: &control,
-        running,
-        follows_history,
-    };
+    let mirror = validate::MirrorFacts { inventory: &inventory, control: &control, running };
     let facts = DryRunInput { plan, mirror };
     let mut topics = Vec::new();
     for name in &plan.topics {
         let entries = by_topic.get(&(&name.upstream, &name.downstream));
         let entries = entries.map_or(&[][..], Vec::as_slice);
         let is_discovered = !listed.topics.contains(name);
-        let syncs = options.sync_topic_options.unwrap_or(is_discovered);
+        let syncs = listed.sync_topic_options.unwrap_or(is_discovered);
         let topic = facts.dry_run(name, entries, syncs);
         let info = facts.found(&plan.from.key, &name.upstream);
         let info = info.filter(|_| topic.action != TopicAction::Blocked);
@@ -160,8 +153,7 @@ impl<'a> DryRunInput<'a> {
             let is_purged = it.is_unwritten() && entries.iter().any(|it| it.counters.messages > 1);
             it.created_at != entry.downstream_created_at || is_purged
         });
-        let restarts = self.plan.on_history_changed == OnHistoryChanged::Restart
-            || self.mirror.follows_history;
+        let restarts = self.plan.on_history_changed != OnHistoryChanged::Fail;
         let refills = self.plan.on_destination_lost == OnDestinationLost::Refill;
         let is_allowed = (restarts || !is_replaced) && (refills || !is_lost);
         (is_replaced || is_lost) && is_allowed && !entry.is_reversed(up.created_at)

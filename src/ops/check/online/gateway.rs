@@ -23,15 +23,13 @@ use crate::status::bottleneck::LONG_PATH;
 
 /// The findings about a cluster that has accepted a login over a path with this round trip.
 pub(super) fn findings(config: &Config, key: &str, round_trip: Duration) -> Vec<Finding> {
-    let Some((cluster, access)) = config.clusters.get(key).zip(config.access.get(key)) else {
-        return Vec::new();
-    };
-    if access.gateways.is_empty() {
+    let Some(cluster) = config.clusters.get(key) else { return Vec::new() };
+    if cluster.access.gateways.is_empty() {
         return Vec::from_iter(suggestion(cluster, round_trip));
     }
     let tested = Runtimes::new(IoDriver::Epoll)
         .build()
-        .and_then(|(mut runtime, _)| runtime.block_on(test_all(cluster, access)));
+        .and_then(|(mut runtime, _)| runtime.block_on(test_all(cluster)));
     tested.unwrap_or_else(|error| {
         let seen = format!("the gateways were not tested: {error}");
         vec![Finding { class: Class::Other, ..Finding::note(subject(cluster), seen) }]
@@ -53,7 +51,8 @@ fn suggestion(cluster: &ClusterPlan, round_trip: Duration) -> Option<Finding> {
     (round_trip >= LONG_PATH).then(|| Finding { advice: advice.into(), ..note })
 }
 
-async fn test_all(cluster: &Arc<ClusterPlan>, access: &AccessPlan) -> io::Result<Vec<Finding>> {
+async fn test_all(cluster: &Arc<ClusterPlan>) -> io::Result<Vec<Finding>> {
+    let access = &cluster.access;
     let nodes = nodes_of(cluster, resolver_for(cluster, access.clone())?).await;
     let mut tests = Vec::new();
     for gateway in &access.gateways {
@@ -87,7 +86,8 @@ async fn test_all(cluster: &Arc<ClusterPlan>, access: &AccessPlan) -> io::Result
 }
 
 fn resolver_for(cluster: &ClusterPlan, access: AccessPlan) -> io::Result<Rc<Resolver>> {
-    Resolver::new(ResolverThread::for_clusters(&BTreeMap::from([(cluster.key.clone(), access)]))?)
+    let plan = Arc::new(ClusterPlan { access, ..cluster.clone() });
+    Resolver::new(ResolverThread::for_clusters(&BTreeMap::from([(cluster.key.clone(), plan)]))?)
 }
 
 /// The configured addresses, and those that a cluster of several nodes advertises.

@@ -19,11 +19,10 @@ use crate::admin_client::{
     similar_topics, topic_suggestion, try_side_by_side,
 };
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config, Partitions};
+use crate::config::{ClusterPlan, Config, OnBadRecord, Partitions};
 use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::grants::{Grants, Query, Right};
-use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::evidence::TopicScope;
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
@@ -134,7 +133,7 @@ struct ClusterQuestions {
 impl Inventory {
     /// Queries all clusters and databases concurrently. Must run inside a runtime.
     pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Inventory> {
-        let resolver = Resolver::new(ResolverThread::for_clusters(&plan.access)?)?;
+        let resolver = Resolver::new(ResolverThread::for_clusters(&plan.clusters)?)?;
         let mut asked = Vec::new();
         let mut all = questions(plan, &saved.mirrors);
         for (source, used) in plan.routed.iter().zip(saved.used_destinations) {
@@ -142,7 +141,7 @@ impl Inventory {
         }
         for (key, questions) in all {
             let Some(cluster) = plan.clusters.get(&key) else { continue };
-            let has_tls = plan.access.get(&key).is_some_and(|access| access.tls.is_some());
+            let has_tls = plan.clusters.get(&key).is_some_and(|it| it.access.tls.is_some());
             let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);
             asked.push((key, monoio::spawn(asking)));
         }
@@ -163,7 +162,8 @@ impl Inventory {
         }
         let mut inventory = Inventory::default();
         for (key, answers) in asked {
-            let has_gateways = plan.access.get(&key).is_some_and(|way| !way.gateways.is_empty());
+            let has_gateways =
+                plan.clusters.get(&key).is_some_and(|it| !it.access.gateways.is_empty());
             inventory.clusters.insert(key, ClusterAnswers { has_gateways, ..answers.await });
         }
         for (key, database) in databases {
@@ -243,8 +243,7 @@ fn questions(
         // Patterns may select no topic yet.
         all.entry(source.from.key.clone()).or_default();
         let down = all.entry(source.to.key.clone()).or_default();
-        if let BadRecordPolicy::DeadLetter(topic) = &plan.mirror_options(&source.key).on_bad_record
-        {
+        if let OnBadRecord::DeadLetter(topic) = &source.on_bad_record {
             down.topics.insert(topic.clone());
         }
         for topic in &source.topics {
@@ -280,7 +279,7 @@ async fn ask_cluster(
     let dials = side_by_side(&cluster.addresses, async |address| {
         let one = ClusterPlan { addresses: vec![address.clone()], ..ClusterPlan::clone(&cluster) };
         let client = AdminClient::new(&Arc::new(one), &resolver);
-        let answer = client.attempt(&Call::Plain(Request::Ping)).await;
+        let answer = client.attempt(&Request::Ping).await;
         (client, answer)
     });
     let mut usable = None;
@@ -338,7 +337,7 @@ async fn untrusted_nodes(
     let mut advertised: BTreeSet<Arc<str>> = advertised.collect();
     advertised.retain(|address| !cluster.addresses.iter().any(|known| **known == **address));
     let untrusted = side_by_side(advertised, async |address| {
-        match client.node_link(&address).call(&Call::Plain(Request::Ping)).await {
+        match client.node_link(&address).call(&Request::Ping).await {
             Err(CallError::Unreachable(error)) if error.is_tls() => {
                 Some((address.to_string(), Some(error)))
             }

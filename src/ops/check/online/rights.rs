@@ -6,8 +6,7 @@ use super::inventory::{Inventory, TopicLookup};
 use super::selection::Selected;
 use crate::batch::TopicName;
 use crate::config::{
-    AdmissionMode, BadRecordPolicy, Config, DeliveryPlan, MirrorOptions, MirrorPlan,
-    OnMissingUpstream, Partitions,
+    AdmissionMode, Config, DeliveryPlan, MirrorPlan, OnBadRecord, OnMissingUpstream, Partitions,
 };
 use crate::control::provision::options::{Difference, differences};
 use crate::iggy_wire::grants::Right;
@@ -28,11 +27,10 @@ pub(super) fn findings(
     }
     for (listed, Selected { plan: source, .. }) in plan.mirrors.iter().zip(selected) {
         let mut needs = Needs::new(&source.key, inventory);
-        let options = plan.mirror_options(&source.key);
         needs.mirror(source);
-        needs.option_sync(listed, source, &options);
-        needs.later_topics(source, &options);
-        if let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record {
+        needs.option_sync(listed, source);
+        needs.later_topics(source);
+        if let OnBadRecord::DeadLetter(topic) = &source.on_bad_record {
             needs.dead_letters(source, topic);
         }
         findings.extend(needs.findings);
@@ -83,12 +81,12 @@ impl<'a> Needs<'a> {
     }
 
     /// Marks and consumer offsets need no more than reading a topic, but updates of options do.
-    fn option_sync(&mut self, listed: &MirrorPlan, plan: &MirrorPlan, options: &MirrorOptions) {
+    fn option_sync(&mut self, listed: &MirrorPlan, plan: &MirrorPlan) {
         for topic in &plan.topics {
             let up = self.look(&plan.from.key, &topic.upstream);
             if let (Some(TopicLookup::Found(up)), Some(TopicLookup::Found(down))) =
                 (up, self.look(&plan.to.key, &topic.downstream))
-                && options.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
+                && plan.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
             {
                 let before = self.findings.len();
                 let action = "update its options";
@@ -102,10 +100,10 @@ impl<'a> Needs<'a> {
     }
 
     /// The copies of the topics that a pattern will match later.
-    fn later_topics(&mut self, plan: &MirrorPlan, options: &MirrorOptions) {
+    fn later_topics(&mut self, plan: &MirrorPlan) {
         let before = self.findings.len();
         let to = &*plan.to.key;
-        for entry in options.selection.patterns.iter().filter(|_| plan.auto_create) {
+        for entry in plan.selection.patterns.iter().filter(|_| plan.auto_create) {
             let name = entry.plan(&entry.pattern.text()).downstream;
             let right = match name.stream.ends_with('*') {
                 true => Right::CreateStream,

@@ -91,7 +91,7 @@ async fn planned_copies(
     other: &MirrorPlan,
     source: &MirrorPlan,
 ) -> Option<Vec<OtherCopy>> {
-    let resolver = Resolver::new(ResolverThread::for_clusters(&config.access).ok()?).ok()?;
+    let resolver = Resolver::new(ResolverThread::for_clusters(&config.clusters).ok()?).ok()?;
     let clusters = MirrorClusters::new(config, other, &resolver);
     let found = topics::discover(config, other, &clusters).await;
     let topics = found.map(|found| found.plan.topics).unwrap_or_default();
@@ -122,7 +122,7 @@ fn warning(
     for copy in second {
         needed.remove(&copy.topic.upstream);
     }
-    let mut exclude = config.mirror_options(&source.key).selection.exclude.clone();
+    let mut exclude = source.selection.exclude.clone();
     for copy in second {
         if !exclude.iter().any(|pattern| pattern.matches(&copy.topic.upstream)) {
             exclude.push(copy.exclusion(&needed));

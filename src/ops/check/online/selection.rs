@@ -66,10 +66,9 @@ impl Selected {
     }
 
     async fn fill(&mut self, config: &Config, clusters: &MirrorClusters) -> Result<(), AdminError> {
-        let options = config.mirror_options(&self.plan.key);
         let listed = self.plan.topics.len();
         // This comes first, so that a topic that is created meanwhile does not seem left out.
-        let patterns = options.selection.patterns.iter().map(|include| include.pattern.clone());
+        let patterns = self.plan.selection.patterns.iter().map(|include| include.pattern.clone());
         let mut left_out = matching(&Vec::from_iter(patterns), &clusters.up).await?;
         let DiscoveredTopics { plan, refused, deleted, copies, leftovers, unmatched_exclusions } =
             topics::discover(config, &self.plan, clusters).await?;
@@ -86,8 +85,8 @@ impl Selected {
             left_out.remove(name);
         }
         for name in left_out {
-            match options.selection.excludes(&name) {
-                true if options.selection.cut_over.contains(&name) => {
+            match self.plan.selection.excludes(&name) {
+                true if self.plan.selection.cut_over.contains(&name) => {
                     self.skipped.push((name, "was cut over".into()));
                 }
                 true => self.excluded.push(name),

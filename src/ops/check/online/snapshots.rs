@@ -14,7 +14,7 @@ use crate::shard::event::PgCommand;
 
 /// Adds to the findings of a database that has answered, if `source` has an initial snapshot.
 pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: Rc<Resolver>) {
-    let is_initial = source.capture_options().is_some_and(|it| it.has_initial_snapshot);
+    let is_initial = source.capture().is_some_and(|it| it.has_initial_snapshot);
     let (Some(plan), Database::Judged(findings), true) = (source.capture(), database, is_initial)
     else {
         return;
@@ -37,7 +37,7 @@ async fn judge_tables(
     findings: &mut Vec<Finding>,
 ) -> Result<(), Finding> {
     let version = link.server().version_num;
-    let excluded = source.capture_options().map_or(&[][..], |it| &it.snapshot_exclude);
+    let excluded = source.capture().map_or(&[][..], |it| &it.snapshot_exclude);
     let tables = tables(plan, link).await?.into_iter();
     let is_excluded = |it: &TableName| excluded.iter().any(|by| by.covers(&it.schema, &it.name));
     for (table, publication) in tables.filter(|(table, _)| !is_excluded(table)) {

@@ -156,7 +156,6 @@ pub(super) struct MirrorFacts<'a> {
     pub inventory: &'a Inventory,
     pub control: &'a ControlState,
     pub running: bool,
-    pub follows_history: bool,
 }
 
 /// Checks one source. `saved` holds its positions, or `None` if it would not start.
@@ -269,7 +268,9 @@ impl<'a> TopicValidator<'a> {
         let stops = control.stops.range((pair.clone(), Some(0))..=(pair, Some(u32::MAX)));
         for ((_, partition), stop) in stops {
             let reason = match stop.cause {
-                _ if self.facts.follows_history && stop.reason == reason::HISTORY_CHANGED.code => {
+                _ if self.source.follows_history()
+                    && stop.reason == reason::HISTORY_CHANGED.code =>
+                {
                     // Without a daemon, the stop may date from before the policy was set.
                     if !self.facts.running {
                         continue;
@@ -285,7 +286,7 @@ impl<'a> TopicValidator<'a> {
                     destination_lost_reason(source)
                 }
                 Some(StopCause::HistoryLost)
-                    if source.on_history_changed == OnHistoryChanged::Fail =>
+                    if source.on_history_changed != OnHistoryChanged::Restart =>
                 {
                     reason::HISTORY_LOST
                 }
@@ -346,7 +347,9 @@ impl<'a> TopicValidator<'a> {
 
     fn upstream_identity(&mut self, info: &TopicInfo) {
         let policy: AdviceTemplate = match self.source.on_history_changed {
-            OnHistoryChanged::Fail => reason::HISTORY_CHANGED.advice.into(),
+            OnHistoryChanged::Fail | OnHistoryChanged::Follow => {
+                reason::HISTORY_CHANGED.advice.into()
+            }
             OnHistoryChanged::Restart => {
                 "nothing if that is intended: the new history is copied from its first message, \
                  after the old one (on_history_changed = \"restart\")"
@@ -354,7 +357,9 @@ impl<'a> TopicValidator<'a> {
             }
         };
         let mut saved = self.saved();
-        saved.retain(|feed| !self.facts.follows_history || feed.partition < info.partitions_count);
+        saved.retain(|feed| {
+            !self.source.follows_history() || feed.partition < info.partitions_count
+        });
         let mut known = saved.iter().map(|feed| feed.upstream_created_at);
         if let Some(known) = known.find(|known| *known != info.created_at) {
             let seen = format!(
@@ -413,7 +418,7 @@ impl<'a> TopicValidator<'a> {
     /// Under `"follow"` this is only a warning, because it takes the daemon's comparison of both
     /// logs to tell whether the copy goes on.
     fn history_changed(&mut self, seen: String, expected: &str, advice: AdviceTemplate) {
-        if !self.facts.follows_history {
+        if !self.source.follows_history() {
             return self.wrong(&self.topic.upstream, seen, expected, advice);
         }
         if self.facts.running {
@@ -429,7 +434,7 @@ impl<'a> TopicValidator<'a> {
 
     fn lost_history(&self) -> AdviceTemplate {
         match self.source.on_history_changed {
-            OnHistoryChanged::Fail => reason::HISTORY_LOST.advice.into(),
+            OnHistoryChanged::Fail | OnHistoryChanged::Follow => reason::HISTORY_LOST.advice.into(),
             OnHistoryChanged::Restart => {
                 "a start copies all that is there now, behind the old copy (on_history_changed = \
                  \"restart\"), and some of it again; after a crash, first continue where both \

@@ -1,7 +1,7 @@
 //! Calls about groups, offsets and options, against both releases.
 
 use super::rig::{LIMIT, Rig, TIMEOUT, create_topic};
-use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
+use crate::iggy_wire::management::{Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, TopicOption};
 use crate::loopback::ServerVersion;
 use crate::shard::event::{Failure, Ticket};
@@ -17,7 +17,7 @@ fn both() -> [Rig; 2] {
     [older, Rig::new().ready()]
 }
 
-fn call(rig: &mut Rig, call: Call) -> Result<Answer, Failure> {
+fn call(rig: &mut Rig, call: Request) -> Result<Reply, Failure> {
     let ticket = Ticket(u64::MAX);
     let now = rig.now;
     rig.client().send_call(now, ticket, call, LIMIT, TIMEOUT);
@@ -26,7 +26,7 @@ fn call(rig: &mut Rig, call: Call) -> Result<Answer, Failure> {
 
 macro_rules! call {
     ($rig:ident, $variant:ident { $($fields:tt)* }) => {
-        call(&mut $rig, Call::$variant { stream: "s".into(), topic: "t".into(), $($fields)* })
+        call(&mut $rig, Request::$variant { stream: "s".into(), topic: "t".into(), $($fields)* })
     };
 }
 
@@ -40,24 +40,30 @@ fn only_a_member_stores_an_offset_and_anybody_reads_it() {
             let consumer = Consumer::Group("g".into());
             call(
                 rig,
-                Call::StoreOffset { stream, topic, consumer, partition: 2, offset: Some(offset) },
+                Request::StoreOffset {
+                    stream,
+                    topic,
+                    consumer,
+                    partition: 2,
+                    offset: Some(offset),
+                },
             )
         };
-        assert!(matches!(call!(rig, CreateGroup { group: "g".into() }), Ok(Answer::Done)));
+        assert!(matches!(call!(rig, CreateGroup { group: "g".into() }), Ok(Reply::Done)));
         assert!(matches!(store(&mut rig, 1), Err(Failure::Refused(5009))));
         call!(rig, JoinGroup { group: "g".into() }).unwrap();
         let is_joined =
             |all: &[GroupInfo]| matches!(all, [it] if it.name == "g" && it.members == 1);
-        assert!(matches!(call!(rig, Groups {}), Ok(Answer::Groups(all)) if is_joined(&all)));
+        assert!(matches!(call!(rig, Groups {}), Ok(Reply::Groups(all)) if is_joined(&all)));
         assert!(matches!(store(&mut rig, 3), Err(Failure::Refused(4100))));
         store(&mut rig, 1).unwrap();
         call!(rig, LeaveGroup { group: "g".into() }).unwrap();
         for (partition, stored) in [(1, None), (2, Some(1))] {
             let read = call!(rig, Offset { consumer: Consumer::Group("g".into()), partition });
-            assert!(matches!(read, Ok(Answer::Offset(seen)) if seen == stored), "{read:?}");
+            assert!(matches!(read, Ok(Reply::Offset(seen)) if seen == stored), "{read:?}");
         }
         call!(rig, DeleteGroup { group: "g".into() }).unwrap();
-        assert!(matches!(call!(rig, Groups {}), Ok(Answer::Groups(all)) if all.is_empty()));
+        assert!(matches!(call!(rig, Groups {}), Ok(Reply::Groups(all)) if all.is_empty()));
     }
 }
 
@@ -69,7 +75,7 @@ fn a_time_leads_to_the_first_message_at_or_after_it() {
         rig.send(1).unwrap();
         for (time, first) in [(0, Some(0)), (between, Some(1)), (u64::MAX, None)] {
             let found = call!(rig, FirstSince { partition: 1, time: UnixMicros(time) });
-            assert!(matches!(found, Ok(Answer::Offset(seen)) if seen == first), "{found:?}");
+            assert!(matches!(found, Ok(Reply::Offset(seen)) if seen == first), "{found:?}");
         }
     }
 }

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use crate::config::{ClusterPlan, Credentials, Settle};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::HeaderBytes;
-use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo};
 use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
@@ -75,6 +74,7 @@ impl Rig {
             request_timeout: TIMEOUT,
             settle: Settle::always(Duration::from_secs(2)),
             allow_untested_server: false,
+            access: Default::default(),
         };
         Rig {
             core,
@@ -130,7 +130,7 @@ impl Rig {
         self.counter += 1;
         let ticket = Ticket(self.counter);
         let now = self.now;
-        self.client().send_request(now, ticket, request, limit, TIMEOUT);
+        self.client().send_call(now, ticket, request.clone(), limit, TIMEOUT);
         ticket
     }
 
@@ -153,10 +153,10 @@ impl Rig {
     }
 
     pub fn replied(&mut self) -> Result<Reply, Failure> {
-        self.answered().map(Answer::into_reply)
+        self.answered()
     }
 
-    pub fn answered(&mut self) -> Result<Answer, Failure> {
+    pub fn answered(&mut self) -> Result<Reply, Failure> {
         match self.next() {
             Input::Replied { result, .. } => result,
             other => panic!("{other:?}"),

@@ -11,9 +11,8 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::config::ClusterPlan;
-use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::pacing::TcpRoundTrip;
 use crate::shard::client::SessionCache;
 use crate::shard::driver::conn::{Conn, Dial};
@@ -48,7 +47,7 @@ enum SessionPhase {
 }
 
 struct InFlight {
-    caller: oneshot::Sender<Result<Answer, Failure>>,
+    caller: oneshot::Sender<Result<Reply, Failure>>,
     /// The request keeps its place in the link's window even if its caller has given up.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -65,7 +64,7 @@ impl Session {
         let request_timeout = cluster.request_timeout;
         let dial = Dial { conn: ConnId(0), cluster, node, events: events.clone(), resolver };
         let session = Rc::new(Session {
-            conn: Conn::open_with_session_cache(dial, session_cache),
+            conn: Conn::open(dial, session_cache),
             request_timeout,
             phase: watch::Sender::new(SessionPhase::Dialling),
             is_usable: Cell::new(false),
@@ -123,10 +122,10 @@ impl Session {
 
     pub async fn call(
         &self,
-        call: Call,
+        call: Request,
         limit: u32,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<Reply, CallError> {
         let send = |ticket| self.conn.call(ticket, call, limit, self.request_timeout);
         self.exchange(permit, send).await
     }
@@ -139,7 +138,7 @@ impl Session {
     ) -> Result<Bytes, CallError> {
         let send = |ticket| self.conn.query(ticket, query, limit, self.request_timeout);
         match self.exchange(permit, send).await? {
-            Answer::QueryBody(body) => Ok(body),
+            Reply::QueryBody(body) => Ok(body),
             _ => Err(LOST),
         }
     }
@@ -186,7 +185,7 @@ impl Session {
         &self,
         permit: Option<OwnedSemaphorePermit>,
         send: impl FnOnce(Ticket),
-    ) -> Result<Answer, CallError> {
+    ) -> Result<Reply, CallError> {
         if self.is_down() {
             return Err(LOST);
         }
@@ -221,7 +220,7 @@ impl Session {
         }
     }
 
-    fn handle_reply(&self, ticket: Ticket, result: Result<Answer, Failure>) {
+    fn handle_reply(&self, ticket: Ticket, result: Result<Reply, Failure>) {
         match &result {
             Err(Failure::TooLarge { size }) if *size > self.max_skipped_bytes.get() => {
                 self.had_oversize_reply.set(true);

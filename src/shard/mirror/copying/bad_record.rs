@@ -14,7 +14,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
 use super::dead_letter::{DeadLetterProgress, DeadLetterWriter};
-use crate::config::BadRecordPolicy;
+use crate::config::OnBadRecord;
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
@@ -113,12 +113,12 @@ pub(crate) struct BadRecords {
 }
 
 impl BadRecords {
-    pub fn set_policy(&mut self, policy: BadRecordPolicy) {
-        self.may_skip = policy != BadRecordPolicy::Fail;
-        self.dead_letters = match policy {
-            BadRecordPolicy::DeadLetter(topic) => Some(Box::new(DeadLetterWriter::new(topic))),
-            BadRecordPolicy::Fail | BadRecordPolicy::Skip => None,
+    pub fn new(policy: &OnBadRecord) -> BadRecords {
+        let dead_letters = match policy {
+            OnBadRecord::DeadLetter(topic) => Some(Box::new(DeadLetterWriter::new(topic.clone()))),
+            OnBadRecord::Fail | OnBadRecord::Skip => None,
         };
+        BadRecords { may_skip: *policy != OnBadRecord::Fail, dead_letters, ..BadRecords::default() }
     }
 
     /// Whether a message is waiting to be skipped. The feed copies nothing until [`turn`] has

@@ -12,7 +12,7 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use crate::batch::Fingerprint;
 use crate::ingest::log_identity::KnownLog;
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::shard::mirror::buffers::FeedBuffers;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::parts::{FeedTransition, Flow};
@@ -83,7 +83,7 @@ impl LaterTie {
 
     /// The reply to the latest poll has brought records.
     pub fn handle_records(&mut self) {
-        if self.is_poll_untied && !UnitSabotage::LaterTieSkipped.is_on() {
+        if self.is_poll_untied && !Sabotage::LaterTieSkipped.is_on() {
             self.awaited = Some(AwaitedProof::Lookup);
         }
     }

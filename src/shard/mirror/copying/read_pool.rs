@@ -207,6 +207,7 @@ mod tests {
             request_timeout: SECOND,
             settle: Settle::always(SECOND),
             allow_untested_server: false,
+            access: Default::default(),
         })
     }
 

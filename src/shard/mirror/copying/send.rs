@@ -45,7 +45,7 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
     }
     match parts.destination.writer().next_upstream() {
         Some(next) => check_batch_at_position(&parts.checkpoint, next)?,
-        None if sabotage::is(Sabotage::WindowOfTwo) => {}
+        None if Sabotage::WindowOfTwo.is_on() => {}
         None => return Continue(()),
     }
     if has_large_distant_backlog(parts, ctx) {
@@ -268,7 +268,7 @@ fn check_batch_at_position(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
 
 fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let error = ServerError { code };
-    if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
+    if error.is_unknown_outcome() && !Sabotage::RetryOfUnknown.is_on() {
         return Break(FeedTransition::SendUnanswered(
             "the server could not confirm the commit (57)",
         ));

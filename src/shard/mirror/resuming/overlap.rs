@@ -23,7 +23,7 @@ use self::stored::{Page, StoredMessage};
 use super::locate::CopyStart;
 use crate::batch::OffsetMap;
 use crate::iggy_wire::{PollFrom, Polled, Verify};
-use crate::sabotage::UnitSabotage;
+use crate::sabotage::Sabotage;
 use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::history::NewCopyCause;
 use crate::shard::mirror::parts::{
@@ -335,5 +335,5 @@ fn must_not_repeat_older_copy(parts: &MirrorFeedComponents) -> bool {
 }
 
 fn must_be_new(copy: &CopyState<'_>) -> bool {
-    copy.history.is_following_change() && !UnitSabotage::ForkFollowed.is_on()
+    copy.history.is_following_change() && !Sabotage::ForkFollowed.is_on()
 }

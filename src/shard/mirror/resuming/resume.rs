@@ -337,8 +337,8 @@ impl Resume {
             ResumeAction::AcceptComparison(last) => {
                 let ResumeStep::Comparing(comparison) = &self.step else { return Continue(()) };
                 let end = comparison.tail.end;
-                let position = comparison.upstream_end_offset
-                    + u64::from(sabotage::is(Sabotage::OffByOneResume));
+                let position =
+                    comparison.upstream_end_offset + u64::from(Sabotage::OffByOneResume.is_on());
                 poison::assess_lost_send(parts, ctx, position)?;
                 if position > parts.checkpoint.position() {
                     parts.health.clear_failures();

@@ -143,7 +143,7 @@ impl World {
             }
             Delivery::Reply { number, result } => {
                 let Some(Asked { ticket, .. }) = link.tickets.remove(&number) else { return };
-                let result = result.map(Answer::Plain).map_err(|it| Failure::Refused(it.code));
+                let result = result.map_err(|it| Failure::Refused(it.code));
                 self.events.push(Input::replied(ticket, result));
             }
             Delivery::Stray { .. } => {}
