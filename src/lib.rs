@@ -53,11 +53,15 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 
 mod admin;
-mod admin_client;
 pub mod batch;
 mod bench;
 pub mod cli;
 mod commit;
+mod iggy_client;
+mod net;
+mod os;
+mod plugin_host;
+mod state_dir;
 // The component tests drive crate-private code, so they are compiled with the unit tests.
 #[cfg(test)]
 #[path = "../tests/components/mod.rs"]

@@ -3,7 +3,7 @@
 //! A secret is readable only through an explicit call, and its memory is wiped when the last owner
 //! drops it. A growing buffer would leave an unwiped copy, so buffers for secrets are allocated at
 //! their full size. Copies made by the TOML parser, TLS or the kernel cannot be wiped;
-//! [`crate::shard::driver::limits`] keeps them out of core dumps.
+//! [`crate::os::limits`] keeps them out of core dumps.
 //!
 //! A password that came from a file knows how to read that file again, so that each login uses what
 //! a secret manager has last written there.

@@ -4,7 +4,7 @@
 use serde::Deserialize;
 
 use crate::pg_wire::Lsn;
-use crate::shard::admin_command::Abandon;
+use crate::status::admin_command::Abandon;
 
 /// The expected body, quoted in error responses.
 const FORM: &str = r#"{"oldest": "<LSN>", "through": "<LSN>" or "current", "confirm": "<key>"}"#;

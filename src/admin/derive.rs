@@ -17,12 +17,12 @@ use super::overview::{
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
 use crate::batch::{FeedId, SourceKey};
-use crate::shard::snapshot::{
-    FeedReport, LagTimes, RoutedReport, ShardFigures, ShardReport, SourceFinding,
-};
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
+use crate::status::report::{
+    FeedReport, LagTimes, RoutedReport, ShardFigures, ShardReport, SourceFinding,
+};
 use crate::status::{Condition, Status, reason};
 use crate::time::{Millis, Now};
 

@@ -8,13 +8,14 @@ use super::overview::{ConfiguredSource, DaemonFacts, Overview};
 use super::process::ProcessUsage;
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
 use crate::config::Capabilities;
+use crate::fanout::admission::Reason as Rejection;
+use crate::fanout::producer::{DestinationReport, ProducerCounters};
+use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{
-    DestinationReport, FeedReport, LsnGap, ProducerCounters, Rejection, RoutedReport, ShardFigures,
-    ShardReport, SourceFinding, SourceStatus, StreamCounters, Watch,
-};
+use crate::statefile::LsnGap;
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
-use crate::status::slot::SlotStatus;
+use crate::status::report::{FeedReport, RoutedReport, ShardFigures, ShardReport, SourceFinding};
+use crate::status::slot::{SlotStatus, StreamCounters, Watch};
 use crate::status::template::{Audience, ConditionAdvice, Definition};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now, UnixMicros};

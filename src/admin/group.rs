@@ -118,11 +118,11 @@ mod tests {
     use super::super::fixture::{START, at, condition, finding, info, running, shard};
     use super::super::report::status_report;
     use super::super::schema::violations;
-    use super::super::{DaemonFacts, Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
+    use super::super::{Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
     use super::*;
-    use crate::shard::snapshot::{FeedReport, ShardReport, SourceFinding};
     use crate::status::Status;
     use crate::status::group::MemberStatus;
+    use crate::status::report::{FeedReport, SourceFinding};
 
     /// A member that mirrors `orders/events` and `orders/audit`.
     struct Rig(Aggregator, u64);

@@ -24,8 +24,8 @@ use super::routes::{HandlerState, answer, refusal};
 use super::status_cache::StatusCache;
 use crate::batch::SourceKey;
 use crate::config::LagUnit;
-use crate::shard::admin_command::Refused;
 use crate::status::Status;
+use crate::status::admin_command::Refused;
 use crate::status::lag::LAG_STALE_AFTER;
 use crate::time::{Now, UnixMicros};
 
@@ -214,7 +214,6 @@ fn respond(shared: &HandlerState, only: Option<&str>) -> Response {
 mod tests {
     use serde_json::json;
 
-    use super::super::DaemonFacts;
     use super::super::derive::Aggregator;
     use super::super::fixture::{at, info, running, shard};
     use super::*;

@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{FeedReport, RoutedReport, StreamCounters};
+use crate::status::report::{FeedReport, RoutedReport};
+use crate::status::slot::StreamCounters;
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 

@@ -9,10 +9,9 @@ use regex::Regex;
 
 use super::derive::Aggregator;
 use super::fixture::{at, capture, cluster_nodes, condition, info_of, running, shard};
-use super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
+use super::{Exposition, ProcessUsage, TextFormat};
 use crate::config::TableName;
 use crate::manual;
-use crate::shard::snapshot::ShardReport;
 use crate::status::Status;
 use crate::status::files::FileStatus;
 use crate::status::lag::LagFigures;

@@ -22,7 +22,7 @@ use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
 use super::process::ProcessUsage;
 use super::routed_metrics::encode_routed;
-use crate::shard::snapshot::ShardFigures;
+use crate::status::report::ShardFigures;
 use crate::status::{Condition, Status};
 use crate::time::Now;
 

@@ -34,7 +34,6 @@ pub(crate) mod overview;
 mod process;
 mod reloads;
 pub(crate) mod report;
-pub(crate) mod requests;
 mod routed_metrics;
 mod routed_report;
 mod routes;
@@ -47,18 +46,13 @@ pub(crate) mod tls;
 mod topic_lag;
 mod traffic;
 
-pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
 pub(crate) use overview::DaemonFacts;
-pub use overview::{FeedView, ShardView};
 pub(crate) use process::DROPPED_LOG_LINES;
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
-pub use report::{Liveness, Readiness, StatusReport};
 pub use server::{AdminServer, start};
 pub use status_cache::StatusCache;
-
-pub use crate::shard::snapshot::SourceFinding;
 
 /// A shard whose loop has not advanced for this long is stuck.
 pub const STUCK_AFTER: std::time::Duration = std::time::Duration::from_secs(5);

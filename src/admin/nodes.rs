@@ -31,13 +31,12 @@ pub(super) fn encode(clusters: &[ClusterTrafficReport], out: &mut MetricWriter<'
 mod tests {
     use serde_json::{Value, json};
 
+    use super::super::STATUS_SCHEMA;
     use super::super::derive::Aggregator;
     use super::super::fixture::{at, cluster_nodes, info, running, shard};
     use super::super::report::status_report;
     use super::super::schema::violations;
-    use super::super::{DaemonFacts, STATUS_SCHEMA};
     use super::*;
-    use crate::shard::snapshot::ShardReport;
     use crate::status::failover::FailoverLoss;
     use crate::status::lag::LagFigures;
 

@@ -13,14 +13,12 @@ use super::bottleneck::FullLink;
 use super::group::Share;
 use super::ledger::{Change, Rates, Totals};
 use super::reloads::Reloads;
-use super::requests::RequestCounts;
 use super::runtime::RuntimeApi;
 use super::traffic::ClusterTrafficReport;
 use crate::batch::SourceKey;
 use crate::config::{
     Capabilities, Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan,
 };
-use crate::shard::snapshot::{FeedReport, RoutedReport, ShardFigures, SourceFinding};
 use crate::status::Condition;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
@@ -31,6 +29,8 @@ use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::losses::LossLedger;
 use crate::status::offsets::OffsetFigures;
 use crate::status::readiness::ReadinessStatus;
+use crate::status::report::{FeedReport, RoutedReport, ShardFigures, SourceFinding};
+use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// Facts that only a reload changes.

@@ -24,13 +24,13 @@ use super::routed_report::{RoutedStatusReport, SlotStatusReport};
 use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
-use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::failover::LossReport;
 use crate::status::group::GroupStatus;
 use crate::status::problem::TO_DO;
 use crate::status::reason::{DISK_HUNG, Reason, SHARD_STUCK};
 use crate::status::reload::ReloadReport;
+use crate::status::report::SourceFinding;
 use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
 

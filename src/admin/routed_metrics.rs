@@ -8,10 +8,12 @@ use std::fmt;
 use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{Overview, RoutedView};
 use super::routed_report::{RuleReport, unmatched};
-use crate::shard::snapshot::{Latency, Rejection, RoutedReport, Stages, Watch};
+use crate::fanout::admission::Reason as Rejection;
+use crate::fanout::producer::Latency;
 use crate::status::files::FileStatus;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::slot::SlotStatus;
+use crate::status::report::{RoutedReport, Stages};
+use crate::status::slot::{SlotStatus, Watch};
 use crate::time::Now;
 
 /// The `wal_status` values of Postgres. All their gauges are 0 while the slot retains no WAL.
@@ -250,8 +252,8 @@ mod tests {
     use super::*;
     use crate::admin::derive::Aggregator;
     use crate::admin::overview::Overview;
-    use crate::shard::snapshot::RoutedReport;
     use crate::status::Status;
+    use crate::status::report::RoutedReport;
 
     fn view_of(captures: Vec<RoutedReport>) -> Overview {
         let mut aggregator = Aggregator::new(info_of(1, &["orders"], &["shop", "late"]));

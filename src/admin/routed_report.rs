@@ -9,11 +9,13 @@ use super::losses::UnacknowledgedLossReport;
 use super::overview::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicNameReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
+use crate::fanout::admission::Reason as Rejection;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{LsnGap, Rejection, RoutedReport};
+use crate::statefile::LsnGap;
 use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::files::FileStatus;
 use crate::status::outcomes::{MessageOutcome, OutcomeCount};
+use crate::status::report::RoutedReport;
 use crate::status::slot::SlotStatus;
 
 #[derive(Clone, Debug, Serialize)]

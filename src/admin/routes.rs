@@ -32,8 +32,8 @@ use super::runtime::{self, ApiAccess, RuntimeApi};
 use super::status_cache::StatusCache;
 use super::{STATUS_SCHEMA, abandon, console, losses, snapshot_request};
 use crate::config::{AdminToken, RouteTransform, value};
-use crate::shard::admin_command::{Action, AdminCommand, Answer, Refused, Reopen, SourceCommand};
-use crate::shard::mailbox::ChannelSender;
+use crate::os::mailbox::ChannelSender;
+use crate::status::admin_command::{Action, AdminCommand, Answer, Refused, Reopen, SourceCommand};
 
 /// The paths that answer `GET`.
 const PATHS: [&str; 13] = [

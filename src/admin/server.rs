@@ -30,11 +30,10 @@ use super::history::{FlowHistory, keep_sampling};
 use super::routes::{HandlerState, router};
 use super::status_cache::StatusCache;
 use super::tls::ServerCertificate;
-use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};
-use crate::shard::admin_command::AdminCommand;
-use crate::shard::mailbox::ChannelSender;
-use crate::workers::http::tls::log_failed_handshake;
+use crate::net::server_tls::log_failed_handshake;
+use crate::os::mailbox::ChannelSender;
+use crate::status::admin_command::AdminCommand;
 
 /// Connections served at the same time.
 const MAX_CONNECTIONS: usize = 16;
@@ -365,8 +364,8 @@ mod tests {
     use super::super::routes::MAX_BODY_BYTES;
     use super::*;
     use crate::config::AdminToken;
-    use crate::shard::admin_command::{Abandon, Action, Answer, Refused};
-    use crate::shard::mailbox::{Inbox, mailbox};
+    use crate::os::mailbox::{Inbox, mailbox};
+    use crate::status::admin_command::{Abandon, Action, Answer, Refused};
 
     fn plan(listen: &str, token: Option<&str>) -> AdminPlan {
         let listen = Listen::Tcp(listen.parse().unwrap());

@@ -8,12 +8,12 @@ use serde::Serialize;
 
 use super::metric_writer::MetricWriter;
 use super::report::tenths;
-use crate::shard::snapshot::RoutedReport;
 use crate::status::problem::Problem;
 use crate::status::reason::ROWS_MIGRATED;
+use crate::status::report::RoutedReport;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
-use crate::status::{Condition, Status, condition};
+use crate::status::{Condition, Status};
 use crate::time::Now;
 
 /// The tables that `/status` lists. The totals count all.

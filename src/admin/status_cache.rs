@@ -10,9 +10,9 @@ use std::time::Instant;
 use super::derive::Aggregator;
 use super::member_report::member_report;
 use super::overview::{DaemonFacts, DiskWait, Overview, wall_clock};
-use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::group::GroupStatus;
 use crate::status::member_report::MemberReport;
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::time::{Millis, Now};
 
 /// The shared handle. Clones refer to the same status cache.

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::http::listener::TlsFiles;
-use crate::workers::http::tls::load;
+use crate::net::server_tls::load;
 
 /// The inode, size and change time of both files. `None`: the file is absent.
 type FileVersions = [Option<(u64, u64, i64, i64)>; 2];

@@ -74,9 +74,8 @@ mod tests {
 
     use super::super::derive::Aggregator;
     use super::super::fixture::{at, info, running, shard};
-    use super::super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
+    use super::super::{Exposition, ProcessUsage, TextFormat};
     use super::*;
-    use crate::shard::snapshot::ShardReport;
 
     /// A partition of `topic`, with its lag in messages and in seconds.
     struct Partition(&'static str, u64, Option<u64>);

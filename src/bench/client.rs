@@ -14,7 +14,8 @@ use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
-use crate::shard::driver::{access::Tls, tls};
+use crate::net::access::Tls;
+use crate::net::tls;
 
 /// A request that the server refuses for the moment is retried this often, after this delay.
 const MAX_RETRIES: u32 = 500;

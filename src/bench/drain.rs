@@ -17,9 +17,9 @@ use super::session::{SessionError, SqlSession};
 use super::testbed::{CaptureDaemon, CaptureTestbed, RowInput};
 use crate::bench::process::Process;
 use crate::ingest::postgres_cdc::backlog::Backlog;
+use crate::os::clock;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::{sent_at, start_replication_sql, status_update};
-use crate::shard::driver::clock;
 
 /// Rows between two status updates of the bare reader.
 const ROWS_OF_A_TURN: u64 = 10_000;

@@ -15,8 +15,8 @@ use super::figures::{HEADING, Spread, json_report, rounded, text_report};
 use super::pace::{Latencies, Pace};
 use super::relay::{Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Upstream};
 use super::wait::ConditionWaiter;
-use crate::bench::{finish, flags};
-use crate::cli::{Exit, report};
+use crate::bench::flags;
+use crate::cli::report;
 use std::time::Duration;
 
 /// Seconds that a wait may take beyond the length of a run.

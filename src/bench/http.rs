@@ -31,7 +31,7 @@ use super::{machine, procfs};
 use crate::bench::flags;
 use crate::cli::report;
 use crate::loopback::ServerOptions;
-use crate::shard::driver::limits::raise_open_files;
+use crate::os::limits::raise_open_files;
 
 /// How long a daemon may take to start.
 const START_LIMIT: std::time::Duration = std::time::Duration::from_secs(60);

@@ -8,11 +8,10 @@
 #![allow(clippy::disallowed_methods)] // files
 
 use std::cell::Cell;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::{fs, io};
 
 use bytes::Bytes;
 use clap::Args;
@@ -21,8 +20,8 @@ use serde_json::{Value, json};
 use crate::config::{ClusterPlan, Config, Credentials};
 use crate::iggy_wire::session::Outgoing;
 use crate::loopback::{Acked, Arrival, InProcessBroker, Tally};
-use crate::shard::driver::files::lock_path;
 use crate::shard::driver::in_process::{Broker, MakeBroker};
+use crate::state_dir::lock_path;
 
 /// Name prefix of the slots whose changes may be discarded.
 pub const SLOTS: &str = "bench_";

@@ -19,7 +19,7 @@ use crate::cli::report;
 use crate::gateway::codec::{Direction, Effort, Format, MAX_BLOCK_LEN, Packer, Unpacker};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, ReplyHeader};
-use crate::shard::driver::clock::thread_cpu_time;
+use crate::os::clock::thread_cpu_time;
 
 /// The most bytes that are read from a file of payloads.
 const MAX_FILE_BYTES: u64 = 256 << 20;

@@ -17,8 +17,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::bench::scratch::{Scratch, free_port};
+use crate::os::child::send_signal;
 use crate::pg_wire::startup::StartupConfig;
-use crate::shard::driver::child::send_signal;
 
 /// The directory in which distributions install servers, one subdirectory per version.
 pub const INSTALLED: &str = "/usr/lib/postgresql";

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use super::error::BenchError;
 use super::procfs;
-use crate::shard::driver::child;
-pub use crate::shard::driver::child::Ended;
+use crate::os::child;
+pub use crate::os::child::Ended;
 
 /// The most log lines kept. The oldest are dropped first.
 const LINES_KEPT: usize = 20_000;

@@ -6,7 +6,6 @@
 //! ```
 #![allow(clippy::disallowed_methods)] // reads the clock
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;

@@ -18,8 +18,8 @@ use crate::batch::{DeltaPiece, Fingerprint, TopicName};
 use crate::bench::scratch::Scratch;
 use crate::bench::{finish, flags, joined};
 use crate::cli::{Exit, report};
-use crate::shard::driver::files::{FileFaults, StateDir, save};
-use crate::shard::driver::runtime::Runtimes;
+use crate::os::runtime::Runtimes;
+use crate::state_dir::{FileFaults, StateDir, save};
 use crate::statefile::{FeedState, LastMessage, StateFile};
 
 const WAIT: Duration = Duration::from_secs(120);

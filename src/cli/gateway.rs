@@ -9,8 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket, UnixStream};
 
-use super::Exit;
-use super::report;
+use super::{Exit, report};
 use crate::admin::gateway::GatewayView;
 use crate::admin::tls::ServerCertificate;
 use crate::config::access::{TlsPlan, is_domain};
@@ -18,11 +17,10 @@ use crate::config::http::listener::TlsFiles;
 use crate::config::{address_problem, with_default_port};
 use crate::control::machine::Machine;
 use crate::daemon::notify::{Notifier, ProcessHealth};
-use crate::shard::driver::access::Tls;
-use crate::shard::driver::gateway::{Accepted, GatewayOptions, GatewayShards, MAX_STRANGERS};
-use crate::shard::driver::runtime::Runtimes;
-use crate::shard::driver::{limits, signals};
-use crate::shard::pin;
+use crate::gateway::server::{Accepted, GatewayOptions, GatewayShards, MAX_STRANGERS};
+use crate::net::access::Tls;
+use crate::os::runtime::Runtimes;
+use crate::os::{limits, pin, signals};
 use crate::time::Millis;
 
 /// The connections that the kernel keeps until they are accepted.

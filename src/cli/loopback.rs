@@ -11,7 +11,7 @@ use clap::Args;
 use super::{Exit, report};
 use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions, ServerVersion};
-use crate::shard::driver::signals::stop_signals;
+use crate::os::signals::stop_signals;
 
 /// The interval between checks for new messages.
 const INTERVAL: Duration = Duration::from_millis(100);

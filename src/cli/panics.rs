@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{io, panic, process};
 
 use super::{Exit, log_queue};
-use crate::shard::driver::signals::{StopWaker, Stopper};
+use crate::os::signals::{StopWaker, Stopper};
 
 /// The time in which a command can clean up, and a daemon can end after its drain.
 const GRACE: Duration = Duration::from_secs(15);

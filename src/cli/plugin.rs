@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::Exit;
-use super::{log, report};
-use crate::shard::driver::plugin::{detach, serve};
+use super::{Exit, log, report};
+use crate::plugin_host::{detach, serve};
 
 /// A plug-in may crash right after the line that says why, so it briefly waits for each write.
 const LOG_LINE_WAIT: Duration = Duration::from_millis(200);

@@ -18,7 +18,7 @@ use crate::ops::clusters::with_cluster;
 use crate::ops::exit::CommandError;
 use crate::ops::message_output::{self, MessageContent};
 use crate::ops::tail::{TailOutput, TailRequest, TailStart, TailedMessage};
-use crate::shard::driver::files::has_lost_its_reader;
+use crate::state_dir::has_lost_its_reader;
 use crate::status::advice::escape_unprintable;
 use crate::time::UnixMicros;
 

@@ -11,7 +11,7 @@ use super::{Exit, report};
 use crate::config::value;
 use crate::ops::verify::outcome::{self, Verified};
 use crate::ops::verify::{MessageTally, VerifyRequest, VerifyScope, VerifyStart, verify_all};
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::time::{Timestamp, UnixMicros};
 
 /// Arguments of `tidegate verify`.

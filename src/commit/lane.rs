@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::policy::Backoff;
 use crate::batch::FeedId;
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// The longest wait between retries of a failing save.

@@ -15,6 +15,9 @@
 
 use super::value::show_size;
 
+/// The bytes that the holder of the oversize permit may buffer beyond the shard's limit. They
+/// suffice for the largest message that Iggy accepts.
+pub const OVERSIZE_PERMIT_BYTES: u64 = 64 * 1024 * 1024 + 64 * 1024;
 /// The bytes that every shard keeps for resume comparisons and other queries; polls never use them.
 /// They are lent in order of request, and a feed waits if too few are free. 8 MiB let seven feeds
 /// compare their last MiB at once.

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Control;
-use crate::admin_client::Surveyor;
 use crate::batch::TopicName;
 use crate::config::selection::Selection;
 use crate::config::{ClusterPlan, IdlePace, MirrorPlan};
-use crate::ingest::evidence::{Evidence, TopicScope};
-use crate::shard::cluster::view::{ClusterView, Quorum};
+use crate::iggy_client::admin::Surveyor;
+use crate::iggy_client::cluster::view::{ClusterView, Quorum};
+use crate::ingest::iggy::evidence::{Evidence, TopicScope};
 use crate::shard::event::Input;
 use crate::time::Millis;
 

@@ -10,21 +10,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::group::GroupTask;
+use super::mirror::held_topics;
 use super::pauses::Pauses;
 use super::requests::ReopenCommand;
 use super::stopping::POLL_INTERVAL;
-use super::{Control, FeedHome, RoutedSource, held_topics};
+use super::{Control, FeedHome, RoutedSource};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
 use crate::coordination::Hold;
-use crate::shard::admin_command::{
+use crate::os::mailbox::Inbox;
+use crate::os::wake::listen;
+use crate::shard::event::Input;
+use crate::status::admin_command::{
     Action, AdminCommand, Answer, AnswerCallback, Refused, SnapshotOrder, SourceCommand,
 };
-use crate::shard::driver::wake::listen;
-use crate::shard::event::Input;
-use crate::shard::mailbox::Inbox;
-use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::advice::AdviceNames;
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;
@@ -300,7 +301,7 @@ pub(super) fn serve(control: &Rc<Control>, (inbox, signal): (Inbox<AdminCommand>
         match command {
             AdminCommand::Source(command) => control.commands.handle(&control, command),
             AdminCommand::RenewLags(max_age) => {
-                super::topic_watch::renew_lags(&control, max_age);
+                super::mirror::topic_watch::renew_lags(&control, max_age);
                 control.group.iter().for_each(|group| group.request_lags(max_age));
             }
         }

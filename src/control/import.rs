@@ -10,12 +10,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::control_file;
+use super::mirror::control_file;
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, RoutedPlan};
 use crate::ingest::http::import::revocations;
 use crate::ingest::import::{checkpoint, mirror_offsets, without_producer};
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::control::{self, ControlState, TopicStart};
 use crate::statefile::inspect::file_name;
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};

@@ -14,17 +14,18 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::Control;
+use super::mirror::control_file;
 use super::source_lock::SourceLock;
 use super::stopping::POLL_INTERVAL;
-use super::{Control, control_file};
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::admin_command::{Answer, Refused};
-use crate::shard::driver::clock::wall;
-use crate::shard::mailbox::{ShardCommand, SharedSave};
-use crate::shard::snapshot::FeedReport;
+use crate::os::clock::wall;
+use crate::shard::message::{ShardCommand, SharedSave};
 use crate::statefile::store::SaveError;
+use crate::status::admin_command::{Answer, Refused};
 use crate::status::losses::{LedgerChange, Loss, LossLedger};
 use crate::status::reason;
+use crate::status::report::FeedReport;
 
 /// The most bytes that are read of a ledger's file. A full ledger has less than half of that.
 const MAX_FILE_BYTES: u64 = 1 << 20;

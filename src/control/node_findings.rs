@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::iggy_client::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::status::reason::{self, Reason, SESSION_REFUSALS};
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::status::template::{AdviceTemplate, ConditionAdvice};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};

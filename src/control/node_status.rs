@@ -4,10 +4,10 @@
 use super::Control;
 use super::node_findings::SourceClusters;
 use crate::batch::TopicName;
-use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::iggy_client::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
 use crate::status::outcomes::printable;
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::time::Now;
 
 /// `findings` must have all other findings already.

@@ -18,11 +18,10 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::control_file::replace_durably;
+use super::mirror::control_file::replace_durably;
 use crate::batch::Direction;
 use crate::config::direction;
-use crate::shard::driver::files::FileFaults;
-use crate::shard::driver::files::keep_dir_owner;
+use crate::state_dir::{FileFaults, keep_dir_owner};
 use crate::statefile::store::MODE;
 
 /// Markers of one state directory.

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::status::report::{ShardReport, SourceFinding};
 
 /// Time between two publications while a shard fails to report. It is longer than the time between
 /// a shard's reports, each round of which counts as a change.
@@ -57,7 +57,7 @@ impl Publisher {
     }
 
     pub fn publish(&mut self, mut shards: Vec<ShardReport>, mut findings: Vec<SourceFinding>) {
-        super::cut_over::show_alone(&mut shards, &mut findings);
+        super::mirror::cut_over::show_alone(&mut shards, &mut findings);
         (self.publish)(shards, findings);
     }
 }

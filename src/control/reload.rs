@@ -27,18 +27,18 @@ use super::security::SecurityFindings;
 use super::sources::{self, SourceStartInputs};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
 use super::{Control, source_lock};
-use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::config::{Config, ConfigDifference, RoutedPlan};
-use crate::shard::admin_command::{Answer, Refused, Reopen};
-use crate::shard::driver::files;
-use crate::shard::driver::resolve::ResolverThread;
-use crate::shard::mailbox::ShardCommand;
-use crate::shard::snapshot::ShardReport;
+use crate::net::resolve::ResolverThread;
+use crate::shard::message::ShardCommand;
+use crate::state_dir;
 use crate::statefile::StateFiles;
+use crate::status::admin_command::{Answer, Refused, Reopen};
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
+use crate::status::report::ShardReport;
+use crate::status::requests::RequestCounts;
 use crate::workers::{Workers, mapping};
 
 /// The first and the longest wait before the sources that could not start are tried again.
@@ -447,9 +447,10 @@ fn read_state(
     sources: &BTreeSet<SourceKey>,
 ) -> Result<(StateFiles, Imports), String> {
     let dir = &config.daemon.state_dir;
-    let read = files::read_state_files_of(dir, |source| sources.contains(source));
+    let read = state_dir::read_state_files_of(dir, |source| sources.contains(source));
     let mut files = read.map_err(|error| error.to_string())?;
-    files::settle(dir, &files).map_err(|error| format!("state_dir cannot be synced: {error}"))?;
+    state_dir::settle(dir, &files)
+        .map_err(|error| format!("state_dir cannot be synced: {error}"))?;
     let imports = import::apply(config, &mut files, |source| sources.contains(source));
     Ok((files, imports))
 }

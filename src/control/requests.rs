@@ -7,9 +7,9 @@ use std::os::unix::net::UnixStream;
 
 use super::{Control, source_lock};
 use crate::batch::SourceKey;
-use crate::shard::admin_command::{AnswerCallback, Refused, Reopen};
-use crate::shard::driver::notify::Notify;
-use crate::shard::driver::wake::Listener;
+use crate::os::notify::Notify;
+use crate::os::wake::Listener;
+use crate::status::admin_command::{AnswerCallback, Refused, Reopen};
 
 pub(super) struct ReopenCommand {
     pub source: SourceKey,

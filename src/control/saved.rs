@@ -15,7 +15,7 @@ use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::ingest::reset::ResetRecord;
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::shard::routed::{ResetGap, RoutedFeedSpec};
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RESET_KIND, RoutedState};
@@ -338,7 +338,7 @@ mod tests {
     use crate::statefile::{CaptureState, Counters};
 
     fn plan(policy: OnCorruptState) -> MirrorPlan {
-        let mut plan = crate::control::provision::sample_plan(&["a"]);
+        let mut plan = crate::control::mirror::provision::sample_plan(&["a"]);
         plan.on_corrupt_state = policy;
         plan
     }
@@ -402,9 +402,10 @@ mod tests {
             file(0, 4, vec![entry(0, 1), entry(3, 1), gone]),
             file(1, 4, vec![entry(3, 2), entry(1, 1)]),
         ];
-        let source =
-            |topics: &[&str]| std::sync::Arc::new(crate::control::provision::sample_plan(topics));
-        let mut other = crate::control::provision::sample_plan(&["x", "y"]);
+        let source = |topics: &[&str]| {
+            std::sync::Arc::new(crate::control::mirror::provision::sample_plan(topics))
+        };
+        let mut other = crate::control::mirror::provision::sample_plan(&["x", "y"]);
         other.key = "before".into();
         let sources = vec![std::sync::Arc::new(other), source(&["b", "a"])];
         let plan = Config { mirrors: sources, ..Config::empty() };

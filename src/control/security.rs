@@ -2,7 +2,7 @@
 //! last until the daemon stops, and the source stays `Running`.
 
 use crate::config::Config;
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::status::{condition, reason};
 use crate::time::Now;
 

@@ -10,14 +10,15 @@ use std::sync::Arc;
 use super::ControlOptions;
 use crate::batch::{FeedId, TopicName};
 use crate::config::Config;
+use crate::net::resolve::ResolverThread;
+use crate::os::mailbox::{ChannelSender, mailbox};
 use crate::pg_wire::Lsn;
-use crate::shard::driver::files::StateDir;
-use crate::shard::driver::resolve::ResolverThread;
-use crate::shard::driver::shard::{ShardStart, start_thread};
-use crate::shard::mailbox::{ChannelSender, ShardCommand, ShardMessage, mailbox};
+use crate::shard::driver::event_loop::{ShardStart, start_thread};
+use crate::shard::message::{ShardCommand, ShardMessage};
+use crate::shard::pipeline::PipelineConfig;
 use crate::shard::pipeline::paths::Pacing;
-use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::{FeedReport, ShardReport};
+use crate::state_dir::StateDir;
+use crate::status::report::{FeedReport, ShardReport};
 use crate::workers::Port;
 
 /// Capacity of each shard's mailbox.

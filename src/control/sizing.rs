@@ -12,7 +12,7 @@ use super::saved::known_feeds;
 use crate::config::budget::{self, FEED_SHARE, SHARD_BUFFERS, SHARD_RESERVE};
 use crate::config::value::show_size;
 use crate::config::{Config, Shards};
-use crate::shard::pin::{allowed_cpus, choose_cpus};
+use crate::os::pin::{allowed_cpus, choose_cpus};
 use crate::statefile::inspect::FoundFile;
 
 const MIB: u64 = 1 << 20;

@@ -16,7 +16,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::shard::driver::files::keep_dir_owner;
+use crate::state_dir::keep_dir_owner;
 use crate::statefile::store::MODE;
 
 /// A look at the lock holds it for a moment, so a command tries several times.

@@ -5,19 +5,20 @@ use std::rc::Rc;
 
 use super::group::{SharedPlan, marker};
 use super::import::Imports;
+use super::mirror::provision;
 use super::placement::{Placement, first_routed, first_topics};
 use super::saved::{mirror_start, routed_start};
-use super::{Control, FeedHome, RoutedSource, provision, source_lock};
+use super::{Control, FeedHome, RoutedSource, source_lock};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
-use crate::shard::driver::clock::wall;
-use crate::shard::driver::files::set_aside;
-use crate::shard::mailbox::ShardCommand;
-use crate::shard::snapshot::SourceFinding;
+use crate::os::clock::wall;
+use crate::shard::message::ShardCommand;
+use crate::state_dir::set_aside;
 use crate::statefile::StateFiles;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::status::condition;
 use crate::status::reason::{self, Reason};
+use crate::status::report::SourceFinding;
 use crate::time::UnixMicros;
 use crate::workers::{Workers, mapping};
 

@@ -4,14 +4,13 @@
 #![allow(clippy::disallowed_methods, reason = "the length of an outage is read from the clock")]
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::iter::repeat;
 use std::time::Instant;
 
 use super::outages::{AffectedPart, OutagePlace, Outages};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{FeedReport, RoutedReport, ShardReport, SourceFinding};
 use crate::status::advice::Advisor;
+use crate::status::report::{FeedReport, RoutedReport, ShardReport, SourceFinding};
 use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
 
@@ -227,7 +226,8 @@ mod tests {
 
     use super::*;
     use crate::admin::fixture::{START, capture, condition, shard, slot};
-    use crate::shard::snapshot::{LsnGap, RoutedReport};
+    use crate::statefile::LsnGap;
+    use crate::status::report::RoutedReport;
 
     #[derive(Clone, Default)]
     struct Page(Arc<Mutex<Vec<u8>>>);

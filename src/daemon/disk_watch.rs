@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::admin::overview::DiskWait;
 use crate::admin::{STUCK_AFTER, StatusCache};
 use crate::control::StartError;
-use crate::shard::driver::files::BlockingCalls;
+use crate::state_dir::BlockingCalls;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -24,11 +24,11 @@ use crate::admin::member_report::group_view;
 use crate::admin::overview::{Overview, SourceOverview};
 use crate::batch::{SourceKey, TopicName};
 use crate::config::MirrorPlan;
-use crate::shard::driver::files::keep_dir_owner;
-use crate::shard::snapshot::SourceFinding;
+use crate::state_dir::keep_dir_owner;
 use crate::statefile::FeedState;
 use crate::statefile::store::MODE;
 use crate::status::Status;
+use crate::status::report::SourceFinding;
 use crate::time::{Now, Timestamp, UnixMicros};
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.

@@ -10,14 +10,14 @@ use super::last_seen::Recorder;
 use super::notify::Notifier;
 use super::outcome_log::OutcomeLog;
 use crate::admin::StatusCache;
-use crate::admin::requests::RequestCounts;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, RefusedSource};
 use crate::control::reload::{Load, ReloadObserver};
-use crate::shard::driver::clock::wall;
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::os::clock::wall;
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
+use crate::status::report::{ShardReport, SourceFinding};
+use crate::status::requests::RequestCounts;
 use crate::status::{Condition, Status, reason};
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::SourceKey;
-use crate::shard::snapshot::ShardReport;
 use crate::status::outcomes::{MessageOutcome, OutcomeCount};
+use crate::status::report::ShardReport;
 use crate::time::Millis;
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.

@@ -30,7 +30,7 @@ use crate::bench::scratch::{Scratch, free_port};
 use crate::bench::wait::ConditionWaiter;
 use crate::cli::{Exit, report};
 use crate::loopback::{Control, Message, Server, ServerOptions};
-use crate::shard::driver::clock;
+use crate::os::clock;
 
 /// All waits together, apart from the time that the link itself needs.
 const TIME_LIMIT: Duration = Duration::from_secs(300);

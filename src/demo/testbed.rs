@@ -17,7 +17,7 @@ use crate::bench::process::{Process, daemon_command};
 use crate::bench::scratch::{Scratch, free_port};
 use crate::bench::wait::ConditionWaiter;
 use crate::loopback::{Control, ControlError, Server, ServerOptions};
-use crate::shard::driver::clock;
+use crate::os::clock;
 
 /// Stream of the mirrored topic.
 pub const STREAM: &str = "demo";

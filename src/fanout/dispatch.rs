@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::iggy_wire::run::{Limits, SMALL_RECORD};
 use crate::iggy_wire::{Batch, MessageView, Relay, Run, Runs};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// The first pause after the server refuses a send as "not accepted" (error 58), which means that a

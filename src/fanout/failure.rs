@@ -5,7 +5,7 @@ use std::fmt;
 use crate::batch::TopicName;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::route::Columns;
-use crate::config::{self, Config, DeliveryPlan, RoutedPlan, SecretError, Secrets};
+use crate::config::{Config, DeliveryPlan, RoutedPlan, SecretError, Secrets};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::route::{BoundRoute, Routed, Router};
 

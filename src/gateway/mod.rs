@@ -8,11 +8,13 @@
 //!   daemon ── handshake, then blocks ──▶ gateway ── Iggy's protocol ──▶ node
 //! ```
 //!
-//! This module contains the formats and the decisions, and does no I/O. The sockets and threads of
-//! both ends are in `shard::driver`.
+//! [`server`] has the threads of `tidegate gateway`, and [`packing`] reads and writes the blocks at
+//! both ends. The other modules contain the formats and the decisions, and do no I/O.
 
 pub(crate) mod codec;
 pub(crate) mod counters;
 pub(crate) mod gate;
 pub(crate) mod governor;
 pub(crate) mod handshake;
+pub(crate) mod packing;
+pub(crate) mod server;

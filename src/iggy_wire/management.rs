@@ -10,28 +10,23 @@
 //! update, 0.10  scope 01 | stream | topic | resets 00 | options
 //! ```
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use iggy_binary_protocol::requests::system::OPTIONS_SCOPE_TOPIC;
-use iggy_binary_protocol::{KIND_CONSUMER, KIND_CONSUMER_GROUP, WirePollingStrategy, codes};
+use iggy_binary_protocol::{KIND_CONSUMER, KIND_CONSUMER_GROUP, codes};
 
 use super::blob::BATCH_HEADER_LEN;
 use super::command::{Node, Polled, Reply, Request, TopicOption};
-use super::decode::{self, Expect, StreamTotals, outcome};
+use super::decode::{self, Expect, StreamTotals};
 use super::dialect::Dialect;
-use super::encode::{
-    self, Envelope, Outgoing, UnfinishedRequest, buffer_with_blank_header, encode_topic_options,
-};
-use super::error::{ServerError, WireError};
+use super::encode::{UnfinishedRequest, buffer_with_blank_header, encode_topic_options};
+use super::error::WireError;
 use super::frame::{OP_NON_REPLICATED, ReplyHeader};
-use super::grants::{Grants, Query};
+use super::grants::Query;
 use super::layout::{Reader, put_consumer, put_name, put_short};
-use super::users::{self, Ids, UserInfo};
-use super::v010::{self, Context, PollLimits, Stamps};
-use crate::time::UnixMicros;
+use super::v010;
 
 pub(super) const OP_DELETE_STREAM: u8 = 130;
 pub(super) const OP_UPDATE_TOPIC: u8 = 133;

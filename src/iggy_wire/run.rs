@@ -25,7 +25,7 @@ use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber}
 use super::checksum;
 use super::layout::wide;
 use super::record::{MessageView, Relay};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 
 /// The most poll replies whose records go into one merged batch. A nearby upstream can answer one
 /// poll in each millisecond while a send crosses a long link and its ack returns.

@@ -7,7 +7,6 @@ use super::pg_io::{PgCommand, PgConnId, PgEvent};
 use super::postgres::row::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
-use crate::config::PostgresPlan;
 use crate::fanout::writer::BatchWriter;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;

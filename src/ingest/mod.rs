@@ -1,35 +1,27 @@
 //! Contains the sources, which produce the messages. Every source is a state machine without I/O.
 //!
 //! A routed source implements the contract in [`source`] and requests I/O through [`io`]. The
-//! mirror reads with [`iggy`] instead, and detects a replaced log with [`history`].
+//! mirror reads with [`iggy`] instead.
 
-pub(crate) mod anchor;
 pub(crate) mod cursor;
-pub(crate) mod evidence;
 pub(crate) mod file;
-pub mod history;
-pub(crate) mod holes;
 pub(crate) mod http;
 pub mod iggy;
 pub(crate) mod iggy_routed;
 pub(crate) mod import;
 pub(crate) mod io;
-pub(crate) mod log_identity;
 pub(crate) mod mqtt;
 pub(crate) mod pg_io;
 mod pg_session;
 pub(crate) mod plugin;
-mod poll_timer;
 pub(crate) mod poller;
 pub(crate) mod postgres;
 pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
-mod record_size;
 pub(crate) mod reset;
 pub(crate) mod sample;
 pub(crate) mod source;
-pub(crate) mod watcher;
 pub(crate) mod worker_io;
 
 use self::postgres_cdc::setup::RowMoves;

@@ -19,7 +19,7 @@ use super::reset::ForgottenPosition;
 pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
-use crate::ingest::evidence::Evidence;
+use crate::ingest::iggy::evidence::Evidence;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
 use crate::status::files::FileStatus;
 use crate::status::problem::Problem;
@@ -124,7 +124,7 @@ pub(crate) trait Source: Any + Send {
     }
 
     /// Gives up undelivered batches on an operator's request, see
-    /// [`Abandon`](crate::shard::admin_command::Abandon). Returns why not, or reports the outcome
+    /// [`Abandon`](crate::status::admin_command::Abandon). Returns why not, or reports the outcome
     /// with [`Action::Abandoned`](super::io::Action::Abandoned).
     fn abandon(&mut self, _: &mut SourceCtx<'_>, _: u64, _: Option<u64>) -> Result<(), String> {
         Err("this kind of source cannot abandon a batch".into())

@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use super::exit::{CommandError, CommandFailure, Exit};
 use super::text;
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::selection::{Include, NamePattern, Rename, Selection, TopicPattern};
 use crate::config::{ClusterPlan, Config, direction, nearest};
 use crate::fanout::admission::LONGEST_NAME;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::{Reply, Request, TopicInfo};
-use crate::ingest::evidence::TopicScope;
+use crate::ingest::iggy::evidence::TopicScope;
 use crate::status::advice::escape_unprintable;
 
 /// Reads the configuration at `path`, with the credentials of the chosen cluster only.

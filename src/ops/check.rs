@@ -26,11 +26,12 @@ use crate::control;
 use crate::control::saved::{refuse_routed_entries, routed_start};
 use crate::control::sizing::Sizing;
 use crate::ingest::sample;
+use crate::net::server_tls;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::{numeric_names, reason};
-use crate::workers::http::{bind, by_address, tls};
+use crate::workers::http::{bind, by_address};
 use crate::workers::plugin::inspect;
 
 /// The result of a check.
@@ -376,7 +377,7 @@ fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
 }
 
 fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
-    let seen = tls::load(files).err()?;
+    let seen = server_tls::load(files).err()?;
     let expected = "a certificate chain and its private key, in PEM files";
     let advice = "correct cert_file and key_file, and let this user read them";
     Some(Finding::new(Class::Config, format!("{table}.tls"), seen, expected, advice))

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, SoleNode};
 use crate::config::selection::Selection;
 use crate::config::{ClusterPlan, Config, MirrorPlan};
-use crate::ingest::evidence::TopicScope;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtime, Runtimes};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, SoleNode};
+use crate::ingest::iggy::evidence::TopicScope;
+use crate::net::resolve::{Resolver, ResolverThread};
+use crate::os::runtime::{IoDriver, Runtime, Runtimes};
 pub(crate) use crate::status::cluster_names::ClusterNames;
 use crate::status::reason::UPSTREAM_NO_MAJORITY;
 
@@ -22,7 +22,7 @@ pub(crate) struct MirrorClusters {
 }
 
 impl MirrorClusters {
-    pub fn new(config: &Config, source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
+    pub fn new(source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
         let selection = &source.selection;
         let originals = TopicScope {
             names: source.topics.iter().map(|topic| topic.upstream.clone()).collect(),
@@ -85,7 +85,7 @@ pub(crate) struct MirrorConnections {
 impl MirrorConnections {
     pub fn new(config: &Config, source: &MirrorPlan) -> Result<MirrorConnections, AdminError> {
         let (runtime, resolver) = start_runtime(config, &source.from)?;
-        let clusters = Some(MirrorClusters::new(config, source, &resolver));
+        let clusters = Some(MirrorClusters::new(source, &resolver));
         Ok(MirrorConnections { runtime, clusters })
     }
 

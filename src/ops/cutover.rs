@@ -36,13 +36,13 @@ use super::state::shared_source::EtcdSource;
 use super::tail::export::ExportCommand;
 use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{old_copies, readiness, text};
-use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin};
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::offsets::Rules;
-use crate::control::readiness::Names;
+use crate::control::mirror::offsets::Rules;
+use crate::control::mirror::readiness::Names;
 use crate::daemon::last_seen::LastSeen;
 use crate::daemon::left_out::{self, LeftOut};
-use crate::shard::driver::clock::wall;
+use crate::iggy_client::admin::{AdminError, AdminErrorCause, ClusterAdmin};
+use crate::os::clock::wall;
 use crate::statefile::{FeedState, StateFiles};
 
 /// The messages at the end of each partition that are compared.
@@ -89,7 +89,7 @@ pub(crate) fn cut_over(
     let usage = |why| (Exit::Usage, why);
     let source = verify::exact_mirror(config, &args.source).map_err(usage)?;
     let mut mirror = open_mirror(config, args)?;
-    let names = readiness::names(config, source).without(mirror.held_topics()?.cut_over());
+    let names = readiness::names(source).without(mirror.held_topics()?.cut_over());
     let CutoverScope { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
     let mut summary = CutoverSummary {

@@ -31,13 +31,13 @@ use super::state::shared_source::EtcdSource;
 use super::state::store::{self, CutoverState, StateStore};
 use super::tail::export::ExportCommand;
 use super::{statedir, verify};
-use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::Direction;
 use crate::config::{
     Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, TopicPlan, direction,
 };
-use crate::control::cut_over::Pauses;
-use crate::shard::driver::files::FileFaults;
+use crate::control::mirror::cut_over::Pauses;
+use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
+use crate::state_dir::FileFaults;
 use crate::statefile::StateFiles;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;

@@ -36,7 +36,7 @@ use super::verify::{self, SavedEntries, VerifyRequest, VerifyScope, VerifyStart}
 use super::{readiness, topics};
 use crate::config::Config;
 use crate::control::losses;
-use crate::control::offsets::{Report, Rules};
+use crate::control::mirror::offsets::{Report, Rules};
 use crate::status::losses::LedgerChange;
 
 /// The pause between two passes of `--follow`.
@@ -241,7 +241,7 @@ impl Migration<'_> {
         let saved = self.selected_entries()?;
         let topics = Vec::from_iter(saved.keys().cloned());
         let copies = (&topics[..], saved.values().flat_map(BTreeMap::values));
-        let source = (mirror, &readiness::names(config, mirror));
+        let source = (mirror, &readiness::names(mirror));
         let rules = Rules { is_dry: true, ..Rules::default() };
         let examined = self
             .connections

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin_client::{
+use crate::batch::{Fingerprint, TopicName, target};
+use crate::control::mirror::provision::mark::{self, Origin};
+use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
     try_side_by_side,
 };
-use crate::batch::{Fingerprint, TopicName, target};
-use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, TopicInfo};
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::statefile::departures::Departures;
 use crate::statefile::leftover::Leftover;
 use crate::statefile::{FeedState, LastMessage};

@@ -9,7 +9,7 @@ use super::readiness;
 use super::state::saved::SavedState;
 use super::statedir::{self, StateDirError};
 use crate::config::{Config, MirrorPlan, Partitions};
-use crate::control::offsets::Rules;
+use crate::control::mirror::offsets::Rules;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 use crate::status::readiness::CutoverReadiness;
@@ -62,7 +62,7 @@ pub(crate) fn plan_mirror(
         }
         let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
         let topics = (&dry_run.selected.plan.topics[..], entries.iter());
-        let source = (source, &readiness::names(config, source));
+        let source = (source, &readiness::names(source));
         let rules = Rules { is_dry: true, ..Rules::default() };
         let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
         Ok((dry_run, Some(readiness)))

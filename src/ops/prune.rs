@@ -21,8 +21,8 @@ use super::exit::{CommandError, Exit};
 use super::old_copies::{alive_at, oldest_survivor, was_outlived};
 use super::operator::Operator;
 use super::verify::{self, SavedEntries};
-use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::config::Config;
+use crate::iggy_client::admin::{AdminError, ClusterAdmin, try_side_by_side};
 
 /// Which copies to remove. The fields are the flags of `tidegate prune`.
 pub(crate) struct PruneRequest<'a> {

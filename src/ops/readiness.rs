@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 
 use super::clusters::MirrorClusters;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::offsets::{Copies, Report, Rules, SyncScope, sync_once};
-use crate::control::readiness::{Check, Mode, Names};
+use crate::control::mirror::offsets::{Copies, Report, Rules, SyncScope, sync_once};
+use crate::control::mirror::readiness::{Check, Mode, Names};
 use crate::statefile::FeedState;
 use crate::status::readiness::CutoverReadiness;
 
-pub(crate) fn names(config: &Config, source: &MirrorPlan) -> Names {
+pub(crate) fn names(source: &MirrorPlan) -> Names {
     Names::new(&source.topics, &source.selection)
 }
 
@@ -31,7 +31,7 @@ pub(crate) async fn examine<'a>(
     copies.restrict_to(topics);
     let others = config.mirrors.iter().filter(|it| it.key != source.key);
     let others: Vec<Names> =
-        others.filter(|it| it.to.key == source.to.key).map(|it| self::names(config, it)).collect();
+        others.filter(|it| it.to.key == source.to.key).map(|it| self::names(it)).collect();
     let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
     let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
     let check = Check { plan: source, names, others: &others, moving: Some(&moving), mode };

@@ -40,7 +40,7 @@ use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions, Topic
 use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
 use crate::coordination::{Key, Unit};
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::shard::pipeline::gap_reporter::loss_of_last_gap;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};

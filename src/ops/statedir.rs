@@ -13,8 +13,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-pub use crate::shard::driver::files::holder;
-use crate::shard::driver::files::{self, DirLock, LockError};
+pub use crate::state_dir::holder;
+use crate::state_dir::{self, DirLock, LockError};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::StateError;
 use crate::statefile::store::MODE;
@@ -63,7 +63,7 @@ impl StateDir {
     /// Locks the directory. If it is locked already, the error names the holder.
     pub fn open(path: &Path) -> Result<StateDir, StateDirError> {
         check_directory(path)?;
-        Ok(StateDir { path: path.to_owned(), _lock: files::lock(path)? })
+        Ok(StateDir { path: path.to_owned(), _lock: state_dir::lock(path)? })
     }
 
     /// The directory's path.
@@ -82,14 +82,14 @@ impl StateDir {
 /// Makes these files durable.
 pub(crate) fn settle(dir: &Path, found: &StateFiles) -> Result<(), StateDirError> {
     let failed = |why| StateDirError::Io { step: "syncing", path: dir.to_owned(), why };
-    files::settle(dir, found).map_err(failed)
+    state_dir::settle(dir, found).map_err(failed)
 }
 
 /// Reads every state file, in name order, without the lock. Saves are atomic, so each file is
 /// complete even while a daemon runs.
 pub(crate) fn read(dir: &Path) -> Result<StateFiles, StateDirError> {
     check_directory(dir)?;
-    Ok(files::read_state_files(dir)?)
+    Ok(state_dir::read_state_files(dir)?)
 }
 
 /// Creates the directory and its parents, so that they outlast a crash. Only a translated

@@ -16,8 +16,8 @@ use self::cursor::PartitionCursor;
 use super::catalog::{find_topic, request_failure};
 use super::exit::{CommandFailure, Exit};
 use super::text::complain;
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::batch::TopicName;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::iggy_wire::{MessageView, TopicInfo};
 use crate::time::UnixMicros;
 

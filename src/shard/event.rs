@@ -1,4 +1,4 @@
-//! The inputs and outputs of a shard's pipeline, and the ids and errors that they carry.
+//! The inputs and outputs of a shard's pipeline.
 //!
 //! The pipeline makes decisions and does no I/O. It emits an `Output` for each thing that it wants
 //! done, the driver does it, and the result returns as an `Input`. Commands of the control thread
@@ -9,30 +9,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
-use crate::config::{MirrorPlan, PostgresPlan, TopicPlan};
-use crate::iggy_wire::dialect::{Dialect, Protocol};
+use crate::config::{MirrorPlan, TopicPlan};
+use crate::iggy_client::cluster::view::ClusterView;
+use crate::iggy_client::event::{ClientEvent, ConnId, Failure, Ticket};
+use crate::iggy_client::wait::{ConnEvent, WaitCommand};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Reply, Request};
-pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
+use crate::ingest::pg_io::{PgCommand, PgConnId, PgEvent};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::net::error::{ConnFailure, Place};
 use crate::pacing::{Grant, PathKey};
-use crate::shard::admin_command::{Abandon, SnapshotOrder};
-use crate::shard::cluster::view::ClusterView;
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::message::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::idling::watch::IdleEvent;
 use crate::shard::pipeline::leaving::RemovedSource;
 use crate::shard::routed::RoutedFeedSpec;
-use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::statefile::FeedState;
-pub use crate::statefile::store::SaveError;
-use crate::status::reason::{self, Reason};
+use crate::statefile::store::SaveError;
+use crate::status::admin_command::{Abandon, SnapshotOrder};
 use crate::time::Millis;
 
 /// Something that the pipeline has to react to. Inputs are handled in the order of their arrival.
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "the benchmarks use only the variants of a connection")]
+#[allow(missing_docs, private_interfaces, reason = "only a benchmark sees this type")]
 pub enum Input {
     /// A connection to Iggy has been dialled and has logged in.
     ConnUp { conn: ConnId, server_version: String, place: Place },
@@ -118,7 +118,7 @@ pub enum Input {
 
 /// Something that the pipeline wants done. The driver performs outputs in order.
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "the benchmarks use only the variants of a connection")]
+#[allow(missing_docs, private_interfaces, reason = "only a benchmark sees this type")]
 pub enum Output {
     /// Dial the cluster and log in, which ends in [`Input::ConnUp`] or [`Input::ConnDown`].
     /// Without a `node` (`host:port`), the configured addresses are tried in order.
@@ -164,157 +164,31 @@ pub enum Output {
     ToControl(ShardMessage),
 }
 
+impl From<ClientEvent> for Input {
+    fn from(event: ClientEvent) -> Input {
+        match event {
+            ClientEvent::ConnUp { conn, server_version, place } => {
+                Input::ConnUp { conn, server_version, place }
+            }
+            ClientEvent::ConnDown { conn, cause } => Input::ConnDown { conn, cause },
+            ClientEvent::Replied { ticket, result, scan } => {
+                Input::Replied { ticket, result, scan }
+            }
+            ClientEvent::Conn(event) => Input::Conn(event),
+        }
+    }
+}
+
+impl From<(PgConnId, PgEvent)> for Input {
+    fn from((conn, event): (PgConnId, PgEvent)) -> Input {
+        Input::Pg { conn, event }
+    }
+}
+
 impl Input {
     /// The input that reports the result of a request.
     pub fn replied(ticket: Ticket, result: Result<Reply, Failure>) -> Input {
         Input::Replied { ticket, result, scan: None }
-    }
-}
-
-/// A connection slot of one shard, numbered by the pipeline. A slot is dialled again after it goes
-/// down, and never has two sockets at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnId(pub u32);
-
-/// Identifies one request. Tickets are never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
-
-/// The remote end of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// `host:port` as it was dialled.
-    pub address: Arc<str>,
-    /// Address and port of the peer, as the socket knows them.
-    pub peer: Arc<str>,
-}
-
-/// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    /// The server refused the request with this error code.
-    #[error("{}", crate::iggy_wire::ServerError { code: *.0 })]
-    Refused(u32),
-    /// No reply arrived in time. A send may or may not have been appended.
-    #[error("no answer in time")]
-    TimedOut,
-    /// The connection ended before the reply arrived. A send may or may not have been appended.
-    #[error("the connection was lost")]
-    Lost,
-    /// The reply is larger than `reply_limit`. The connection is being closed, unless it was told
-    /// to skip such replies.
-    #[error("a reply of {size} bytes is too large")]
-    TooLarge {
-        /// The size that the reply's header announced, in bytes.
-        size: u32,
-    },
-    /// The reply cannot be decoded, so the connection is being closed.
-    #[error("{0}")]
-    Malformed(String),
-}
-
-/// Why a request that dials its own connection has no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallError {
-    /// No connection could be made, so the request was not sent.
-    Unreachable(ConnFailure),
-    /// The request was sent and failed.
-    Failed(Failure),
-}
-
-/// Why a connection to Iggy could not be made, or has ended. `address` is the node's `host:port`.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnFailure {
-    #[error("{address} does not resolve: {why}")]
-    Resolve { address: String, why: String },
-    /// Nothing accepted the connection in time.
-    #[error("{address} cannot be reached: {why}")]
-    Dial { address: String, why: String },
-    /// TLS failed in a way that the operator has to correct, such as an untrusted certificate.
-    #[error("{address} cannot be reached: TLS: {why}")]
-    Tls { address: String, why: String },
-    /// The password is wrong, the token unknown or the user inactive. A retry will not help.
-    #[error("{address} refused the login: {why}")]
-    Login { address: String, why: String },
-    /// The server accepts only protocol versions that this program does not speak.
-    #[error("{address} refused the login: it speaks protocol {versions}")]
-    UnknownProtocol { address: String, versions: String },
-    /// The server's version is outside the range that this program was tested with.
-    #[error(
-        "{address} runs version {seen}, expected 0.9.x with protocol 0.11.0 or 0.10.x with \
-         protocol 0.12.2; set allow_untested_server = true on the cluster to accept it"
-    )]
-    UntestedServer { address: String, seen: String },
-    /// The server ended the session, with this reason code.
-    #[error("evicted by the server, reason {0}")]
-    Evicted(u8),
-    /// The server sent bytes that do not follow the protocol.
-    #[error("protocol violation: {0}")]
-    Protocol(String),
-    /// The server answered neither a request nor the ping that followed it.
-    #[error("no answer for {0:?}")]
-    Silent(Duration),
-    /// A reply was larger than the memory that was reserved for it.
-    #[error("a reply of {size} bytes exceeds the {limit} bytes reserved for it")]
-    TooLarge { size: u32, limit: u32 },
-    /// The peer or the network closed the connection.
-    #[error("connection lost: {0}")]
-    Lost(String),
-    /// We closed the connection with [`Output::Close`].
-    #[error("closed")]
-    Closed,
-}
-
-impl ConnFailure {
-    /// The failure for a server that accepts only the protocols from `oldest` to `newest`.
-    pub fn unknown_protocol(address: &str, oldest: Protocol, newest: Protocol) -> ConnFailure {
-        let theirs =
-            if oldest == newest { newest.to_string() } else { format!("{oldest} to {newest}") };
-        let old = Dialect::V09.protocol();
-        let new = Dialect::V010.protocol();
-        let versions = format!(
-            "{theirs}, and this Tidegate speaks {old} (server 0.9) and {new} (server 0.10)"
-        );
-        ConnFailure::UnknownProtocol { address: address.into(), versions }
-    }
-
-    /// Whether the server was reached, and will refuse again until somebody changes a setting.
-    pub fn is_permanent_refusal(&self) -> bool {
-        matches!(
-            self,
-            ConnFailure::Tls { .. }
-                | ConnFailure::Login { .. }
-                | ConnFailure::UnknownProtocol { .. }
-                | ConnFailure::UntestedServer { .. }
-        )
-    }
-
-    pub fn is_tls(&self) -> bool {
-        matches!(self, ConnFailure::Tls { .. })
-    }
-
-    /// Whether the connection ended without our closing it.
-    pub fn is_unintended_close(&self) -> bool {
-        !matches!(self, ConnFailure::Closed | ConnFailure::TooLarge { .. })
-    }
-
-    /// Whether the attempt failed before the server could answer a login.
-    pub fn is_dial_failure(&self) -> bool {
-        matches!(
-            self,
-            ConnFailure::Resolve { .. } | ConnFailure::Dial { .. } | ConnFailure::Tls { .. }
-        )
-    }
-
-    /// The reason that status shows. `unreachable` stands for every cause without its own reason.
-    pub fn status_reason(&self, unreachable: Reason) -> Reason {
-        match self {
-            ConnFailure::Tls { .. } => reason::CLUSTER_TLS_FAILED,
-            ConnFailure::Login { .. } => reason::LOGIN_REFUSED,
-            ConnFailure::UnknownProtocol { .. } => reason::UNKNOWN_PROTOCOL,
-            ConnFailure::UntestedServer { .. } => reason::UNTESTED_SERVER,
-            _ => unreachable,
-        }
     }
 }
 

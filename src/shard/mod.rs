@@ -5,19 +5,13 @@
 //! runs two kinds of feeds: `mirror` copies one partition between Iggy clusters, and `routed`
 //! delivers the messages of any other source.
 //!
-//! `client` speaks to one Iggy cluster over one connection, and `cluster` finds out which node
-//! leads a partition. [`mailbox`] connects the shard to the other threads, and [`snapshot`] holds
-//! the status reports that it sends there.
+//! [`cluster`] connects a feed to the node that leads a partition, and [`message`] defines what a
+//! shard exchanges with the control thread.
 
-pub(crate) mod admin_command;
-pub(crate) mod client;
 pub(crate) mod cluster;
 pub mod driver;
 pub mod event;
-pub mod mailbox;
+pub(crate) mod message;
 pub(crate) mod mirror;
-pub mod pin;
 pub mod pipeline;
 pub(crate) mod routed;
-pub mod snapshot;
-pub(crate) mod wait;

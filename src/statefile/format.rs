@@ -24,7 +24,7 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6, BodyV7};
 use super::inspect::{is_source_key, parse_file_name};
 use super::routed::OpaqueCheckpoint;
-use super::snapshots::{self, SlotSnapshots};
+use super::snapshots;
 use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, StateFile, capture};
 
 /// The length of every file is a multiple of this, because `O_DIRECT` writes whole blocks.

@@ -17,7 +17,7 @@ use std::{fmt, io};
 
 use super::format::BLOCK;
 use super::inspect::file_name;
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 
 /// Permissions of a state file.
 pub const MODE: u32 = 0o600;

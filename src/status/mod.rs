@@ -4,6 +4,7 @@
 //! which it holds, and the [`advice`] on what to do. The other modules hold the figures that are
 //! published beside it. Everything here is a plain value, without I/O.
 
+pub(crate) mod admin_command;
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
 pub(crate) mod cluster_names;
@@ -23,6 +24,8 @@ pub(crate) mod readiness;
 pub(crate) mod reason;
 pub(crate) mod reload;
 mod remedies;
+pub(crate) mod report;
+pub(crate) mod requests;
 pub(crate) mod slot;
 pub(crate) mod snapshots;
 pub(crate) mod template;

@@ -29,8 +29,8 @@ use crate::ingest::file::io::{
 };
 use crate::ingest::file::rotation::{self, Logs};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::driver::limits::raise_open_files;
-use crate::shard::mailbox::WorkerHandle;
+use crate::os::limits::raise_open_files;
+use crate::shard::message::WorkerHandle;
 
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);

@@ -17,16 +17,17 @@ use futures_util::stream::{self, FuturesUnordered};
 use self::lanes::Lanes;
 use super::Port;
 use crate::config::ClusterPlan;
+use crate::iggy_client::event::{CallError, Failure};
+use crate::iggy_client::link::SharedLink;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest, MAX_CALLS};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::net::resolve::{Resolver, ResolverThread};
+use crate::os::mailbox::{ChannelSender, Inbox, mailbox};
+use crate::os::runtime::{IoDriver, Runtimes};
+use crate::os::wake::Listener;
 use crate::pacing::Delivery;
-use crate::shard::driver::link::SharedLink;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::driver::wake::Listener;
-use crate::shard::event::{CallError, Failure};
-use crate::shard::mailbox::{ChannelSender, Inbox, WorkerHandle, mailbox};
+use crate::shard::message::WorkerHandle;
 use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 
 /// Each call can wait with the preferred nodes before it and a close after it. So can the close of

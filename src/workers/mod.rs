@@ -28,13 +28,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use crate::admin::requests::RequestCounts;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::driver::resolve::ResolverThread;
+use crate::net::resolve::ResolverThread;
+use crate::os::mailbox::ChannelSender;
 use crate::shard::event::Input;
-use crate::shard::mailbox::{ChannelSender, ShardCommand, WorkerHandle};
+use crate::shard::message::{ShardCommand, WorkerHandle};
+use crate::status::requests::RequestCounts;
 
 /// The workers of one run. They stop when this is dropped, after the shards have ended.
 #[derive(Default)]

@@ -27,8 +27,8 @@ use crate::ingest::mqtt::io::{
     Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES,
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::driver::access::read_trust_as;
-use crate::shard::mailbox::WorkerHandle;
+use crate::net::access::read_trust_as;
+use crate::shard::message::WorkerHandle;
 use crate::status::reason::{
     BROKER_LOGIN_REFUSED, BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason, UPSTREAM_PROTOCOL,
 };

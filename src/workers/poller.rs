@@ -16,7 +16,7 @@ use crate::config::{AuthorizationHeader, PollerPlan};
 use crate::http_client;
 use crate::ingest::poller::io::{Answer, Query};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::mailbox::WorkerHandle;
+use crate::shard::message::WorkerHandle;
 
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);

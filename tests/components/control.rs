@@ -13,12 +13,13 @@ use crate::config::*;
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended, StartError};
 use crate::loopback::{Control, Fault, Message, Scope, Server, ServerOptions};
-use crate::shard::driver::files::{FileFaults, read_state_files};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::driver::signals::{Stopper, stop_signals};
-use crate::shard::mailbox::mailbox;
-use crate::shard::pin::allowed_cpus;
-use crate::shard::snapshot::{FeedReport, ShardReport, SourceFinding, Status};
+use crate::os::mailbox::mailbox;
+use crate::os::pin::allowed_cpus;
+use crate::os::runtime::{IoDriver, Runtimes};
+use crate::os::signals::{Stopper, stop_signals};
+use crate::state_dir::{FileFaults, read_state_files};
+use crate::status::Status;
+use crate::status::report::{FeedReport, ShardReport, SourceFinding};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 

@@ -14,9 +14,9 @@ use crate::batch::TopicName;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::sabotage::{Sabotage, choose};
-use crate::shard::snapshot::FeedReport;
 use crate::sim::story::advice_of;
 use crate::status::losses::LossKind;
+use crate::status::report::FeedReport;
 use crate::status::{Status, reason};
 
 use crate::sim::faults::{Fault, GRACE};

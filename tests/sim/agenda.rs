@@ -5,10 +5,10 @@ use std::collections::BinaryHeap;
 
 use crate::batch::FeedId;
 use crate::config::RoutedPlan;
+use crate::iggy_client::wait::ConnEvent;
 use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::routed::RoutedFeedSpec;
-use crate::shard::wait::ConnEvent;
 use crate::time::{Millis, Now, UnixMicros};
 
 use crate::sim::{cluster, disk, postgres, wire};

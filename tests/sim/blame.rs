@@ -4,8 +4,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::batch::TopicName;
+use crate::iggy_client::event::{Failure, Ticket};
 use crate::iggy_wire::{Reply, Request, ServerError};
-use crate::shard::event::{Failure, Ticket};
 
 #[derive(Default)]
 pub struct Blame {

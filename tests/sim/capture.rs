@@ -6,7 +6,7 @@ mod oracle;
 mod policy;
 
 use crate::loopback::Crash;
-use crate::shard::snapshot::RoutedReport;
+use crate::status::report::RoutedReport;
 use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
 

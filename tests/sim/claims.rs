@@ -4,10 +4,10 @@
 //! The figures come from the product's own code. `endings` checks those of logs that were replaced.
 
 use crate::batch::TopicName;
-use crate::control::backlog::Backlogs;
-use crate::shard::cluster::view::Quorum;
+use crate::control::mirror::backlog::Backlogs;
+use crate::iggy_client::cluster::view::Quorum;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::snapshot::{ShardFigures, ShardReport};
+use crate::status::report::{ShardFigures, ShardReport};
 use crate::time::Now;
 
 use crate::sim::agenda::EPOCH;

@@ -1,7 +1,7 @@
 //! Simulates crashes of a single-node server that skips offsets when it restarts. It may also have
 //! lost its last messages.
 
-use crate::ingest::holes::is_first_after_crash;
+use crate::ingest::iggy::holes::is_first_after_crash;
 use crate::loopback::Crash;
 
 use crate::sim::coverage::Reach;

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::Config;
 use crate::control::paths::PathControllers;
+use crate::iggy_client::cluster::view::ClusterView;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::cluster::view::ClusterView;
-use crate::shard::driver::queue::EventQueue;
-use crate::shard::event::{Failure, Input, Output, PgCommand};
-use crate::shard::mailbox::ShardMessage;
+use crate::os::queue::EventQueue;
+use crate::shard::event::{Input, Output};
+use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::FeedReport;
+use crate::status::report::FeedReport;
 
 use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::control::{Control, tell};
@@ -40,7 +41,7 @@ pub struct Shard {
     pub has_turned: bool,
     pub memory: Memory,
     /// The driver's own queue, and the only way into the pipeline.
-    queue: EventQueue,
+    queue: EventQueue<Input>,
     /// The current feed of each routed source.
     routed: BTreeMap<SourceKey, FeedId>,
     remover: Remover,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::event::Input;
-use crate::statefile::format::{LATEST_VERSION, decode};
+use crate::statefile::format::decode;
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
 use crate::statefile::store::{Op, Save};

@@ -10,9 +10,9 @@
 use crate::iggy_wire::Request;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::loopback::ServerVersion;
-use crate::sabotage::{self, Sabotage, choose};
-use crate::shard::snapshot::{CopyVerdict, FeedReport};
+use crate::sabotage::{Sabotage, choose};
 use crate::status::losses::LossKind;
+use crate::status::report::{CopyVerdict, FeedReport};
 use crate::status::{Status, reason};
 
 use crate::sim::faults::GRACE;
@@ -358,9 +358,9 @@ fn seeds_that_have_found_faults_in_endings_pass() {
 #[test]
 fn a_planted_bug_in_each_tie_is_caught() {
     let is_caught = || (0..3000).any(|seed| seeds::quietly(|| run(2 * seed)).is_err());
-    sabotage::choose(Some(Sabotage::ForkNotNoticed));
+    choose(Some(Sabotage::ForkNotNoticed));
     assert!(is_caught(), "the overlap");
-    sabotage::choose(None);
+    choose(None);
     use Sabotage::{LaterTieSkipped, RecordTieUnchecked, TimeTieByOffset};
     for bug in [TimeTieByOffset, RecordTieUnchecked, LaterTieSkipped] {
         choose(Some(bug));

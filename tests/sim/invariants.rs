@@ -2,10 +2,9 @@
 //! threads, which the simulator lacks; `tests/tidy` and `clippy.toml` enforce it.
 
 use crate::batch::{OffsetMap, SourceKey, TopicName};
-use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
-use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
-use crate::shard::snapshot::FeedReport;
+use crate::config::budget::{FEED_SHARE, OVERSIZE_PERMIT_BYTES, SHARD_RESERVE};
 use crate::status::Status;
+use crate::status::report::FeedReport;
 
 use crate::sim::daemon::{Daemon, Shard};
 use crate::sim::scenario::{Topic, WEST};

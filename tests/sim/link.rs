@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use crate::batch::FeedId;
 use crate::config::{ClusterPlan, Config};
+use crate::iggy_client::event::{CallError, ConnId, Failure, Ticket};
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
 use crate::ingest::worker_io::WorkerEvent;
+use crate::net::error::Place;
 use crate::pacing::Delivery;
-use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
+use crate::shard::event::Input;
 use crate::workers::link::failed;
 
 use crate::sim::agenda::Owner;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::iggy_wire::Request;
 use crate::loopback::Crash;
 use crate::loopback::log::Log;
-use crate::shard::snapshot::RoutedReport;
+use crate::status::report::RoutedReport;
 use crate::status::{Status, reason};
 
 use crate::sim::run::Sim;

@@ -1,10 +1,11 @@
 //! An independent count of the memory that a shard's mirror holds, to check its accounting.
 
 use crate::batch::FeedId;
+use crate::iggy_client::event::{ConnId, Ticket};
+use crate::iggy_client::wait::{ConnEvent, Wait, WaitCommand, WaitId, WaitLimit};
 use crate::iggy_wire::Request;
-use crate::shard::event::{ConnId, Input, Output, Ticket};
-use crate::shard::mailbox::ShardMessage;
-use crate::shard::wait::{ConnEvent, Wait, WaitCommand, WaitId, WaitLimit};
+use crate::shard::event::{Input, Output};
+use crate::shard::message::ShardMessage;
 
 use crate::sim::scenario::STREAM;
 

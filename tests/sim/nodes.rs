@@ -3,8 +3,8 @@
 //! They never befall more than a minority, so they excuse no stop, repeat or gap. They also outlast
 //! the repair of all other faults, so a seed comes to rest only if the mirror follows the majority.
 
+use crate::iggy_client::cluster::survey::COMMIT_DELAY;
 use crate::loopback::catalog::Slots;
-use crate::shard::cluster::survey::COMMIT_DELAY;
 
 use crate::sim::REGRESSIONS;
 use crate::sim::cluster::Cluster;

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
-use crate::control::offsets::{Copies, OffsetSyncRounds, Rules, SyncScope};
+use crate::control::mirror::offsets::{Copies, OffsetSyncRounds, Rules, SyncScope};
+use crate::iggy_client::admin::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
+use crate::iggy_client::event::{CallError, ConnId, Failure, Ticket};
 use crate::iggy_wire::Request;
 use crate::loopback::ServerVersion;
-use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
-use crate::shard::snapshot::FeedReport;
+use crate::shard::event::Input;
+use crate::status::report::FeedReport;
 use crate::time::Now;
 
 use crate::sim::agenda::Owner;

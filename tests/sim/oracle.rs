@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::batch::Gap;
-use crate::shard::snapshot::FeedReport;
+use crate::status::report::FeedReport;
 use crate::status::{Status, reason};
 
 use crate::sim::policies::{has_dead_letter, is_bad};

@@ -8,13 +8,14 @@ mod troubles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::postgres_cdc::setup::fixture::{Fake, error};
 use crate::ingest::postgres_cdc::setup::{QueryRequest, Session as SessionKind};
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
 use crate::pg_wire::{Lsn, ServerError};
-use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::shard::event::Input;
 
 use self::log::Log;
 pub use self::log::{Change, FULL, Fate, Op, TABLES, Table};

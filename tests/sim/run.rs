@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::batch::SourceKey;
 use crate::config::Config;
-use crate::shard::snapshot::FeedReport;
+use crate::status::report::FeedReport;
 
 use crate::sim::agenda::Due;
 use crate::sim::births::Births;

@@ -8,17 +8,19 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::admin_client::AdminError;
-use crate::admin_client::inspect::inspect;
-use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::batch::TopicName;
 use crate::config::{ClusterPlan, Config, IdlePace};
 use crate::control::clusters::ClusterUse;
-use crate::ingest::evidence::TopicScope;
-use crate::shard::cluster::inventory::{Inspection, NodeInventory};
-use crate::shard::cluster::survey::{ClusterSurvey, InspectionResult};
-use crate::shard::cluster::view::{ClusterView, NodeView};
-use crate::shard::event::{CallError, ConnId, Input, Place, Ticket};
+use crate::iggy_client::admin::AdminError;
+use crate::iggy_client::admin::inspect::inspect;
+use crate::iggy_client::admin::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
+use crate::iggy_client::cluster::inventory::{Inspection, NodeInventory};
+use crate::iggy_client::cluster::survey::{ClusterSurvey, InspectionResult};
+use crate::iggy_client::cluster::view::{ClusterView, NodeView};
+use crate::iggy_client::event::{CallError, ConnId, Ticket};
+use crate::ingest::iggy::evidence::TopicScope;
+use crate::net::error::Place;
+use crate::shard::event::Input;
 
 use crate::sim::agenda::Owner;
 use crate::sim::control::Line;

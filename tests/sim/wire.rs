@@ -8,18 +8,20 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::config::ClusterPlan;
+use crate::iggy_client::client::{
+    BodyAction, Client, ClientOptions, ClientOutput, MAX_SKIPPED_REPLY_BYTES, SessionCache,
+    SocketId, parse_handshake_header,
+};
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
+use crate::iggy_client::wait::{ConnEvent, WaitCommand};
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
 use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
-use crate::shard::client::{
-    BodyAction, Client, ClientOptions, ClientOutput, MAX_SKIPPED_REPLY_BYTES, SessionCache,
-    SocketId, parse_handshake_header,
-};
-use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
-use crate::shard::wait::{ConnEvent, WaitCommand};
+use crate::net::error::{ConnFailure, Place};
+use crate::shard::event::Input;
 use crate::sim::agenda::{Due as Agendum, Owner};
 use crate::sim::cluster::{self, Cluster, inbound};
 use crate::sim::world::World;
@@ -322,6 +324,7 @@ impl Link {
             }
             ClientOutput::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
             ClientOutput::Event(event) => {
+                let event = Input::from(event);
                 if let Input::Replied { ticket, .. } = &event {
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
                 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::{SourceKey, TopicName};
 use crate::loopback::core::Core;
-use crate::shard::admin_command::Answer;
 use crate::statefile::control::ControlState;
 use crate::statefile::model_disk::Direct;
+use crate::status::admin_command::Answer;
 use crate::status::losses::LossLedger;
 
 use crate::sim::agenda::{Agenda, Due};

@@ -45,7 +45,7 @@ pub fn with(mut plan: PostgresPlan, change: impl FnOnce(&mut PostgresPlan)) -> P
 
 pub struct Client {
     pub conn: PgConn,
-    events: Rc<EventQueue>,
+    events: Rc<EventQueue<Input>>,
 }
 
 impl Client {
@@ -55,7 +55,7 @@ impl Client {
             conn: PgConnId(3),
             login: Arc::new(plan),
             replication,
-            events: events.clone(),
+            events: events.sink(),
             resolver: resolver(),
         };
         Client { conn: PgConn::dial(dial), events }

@@ -21,7 +21,7 @@ pub(crate) use self::report::RuntimeApi;
 pub(super) use self::report::encode_metrics;
 use super::console;
 use super::routes::{HandlerState, answer, json, send_command};
-use crate::shard::admin_command::Action;
+use crate::status::admin_command::Action;
 
 type Api = State<Arc<HandlerState>>;
 

@@ -25,19 +25,18 @@ use super::Shape;
 use super::brokers::Upstream;
 use crate::bench::client::{BenchClient, BlockingSocket, ServerLogin, send_request};
 use crate::bench::joined;
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::cli::{Exit, report};
 use crate::config::Shards;
+use crate::iggy_client::intake::Intake;
+use crate::iggy_client::stream::Stream;
+use crate::iggy_client::traffic::write_frame;
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::session::{Outgoing, Session};
 use crate::iggy_wire::{PollFrom, Request};
-use crate::ingest::iggy::COUNT_MOST;
-use crate::shard::driver::intake::Intake;
-use crate::shard::driver::notify::Notify;
-use crate::shard::driver::runtime::Runtimes;
-use crate::shard::driver::stream::Stream;
-use crate::shard::driver::traffic::write_frame;
-use crate::shard::pin;
+use crate::ingest::iggy::reader::COUNT_MOST;
+use crate::os::notify::Notify;
+use crate::os::pin;
+use crate::os::runtime::Runtimes;
 use crate::shard::pipeline::conns::{DOWNSTREAM_CONNECTIONS, UPSTREAM_CONNECTIONS};
 
 /// Environment variable with the upstream endpoint; a command line would expose its password.

@@ -4,9 +4,9 @@
 use std::io;
 
 use super::real::{ClusterClient, RecordSender};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
 use crate::bench::error::BenchError;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::build::{self, build_record};
 use crate::iggy_wire::{Record, Relay, Verify, record};
 use crate::loopback::{Control, Message};

@@ -12,8 +12,8 @@ use super::{Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, machine};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, machine};
+use crate::cli::report;
 
 const WAIT: Duration = Duration::from_secs(300);
 /// Pause after the initial copy, so that the poll back-off reaches its maximum.

@@ -39,7 +39,6 @@ use self::bottleneck::BottleneckWatch;
 pub(crate) use self::brokers::Brokers;
 pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
-pub use self::figures::few;
 use self::figures::{RelayFigures, RelayRun, ReportColumn};
 use self::gateway::Gateway;
 use self::link::{EmulatedLink, LinkOptions, Meter, Path};

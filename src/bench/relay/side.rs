@@ -21,7 +21,7 @@ use crate::bench::scratch::Scratch;
 use crate::bench::wait::ConditionWaiter;
 use crate::config::budget::LARGEST_BATCH;
 use crate::fanout::send_size::size_for;
-use crate::shard::driver::files::FAULTS_ENV;
+use crate::state_dir::FAULTS_ENV;
 
 /// The example program that implements the SDK peer.
 const SDK_PROGRAM: &str = "sdk_relay";

@@ -170,7 +170,7 @@ impl DaemonClient {
 
     fn send(
         &self,
-        request: ureq::http::Result<Request<impl ureq::AsSendBody>>,
+        request: http::Result<Request<impl ureq::AsSendBody>>,
         timeout: Duration,
     ) -> Result<(u16, Vec<u8>), ureq::Error> {
         let request = self.agent.configure_request(request?).timeout_global(Some(timeout)).build();

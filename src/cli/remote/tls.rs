@@ -11,8 +11,8 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error};
 
-use crate::shard::driver::tls::{self, Check, Roots, Session, TlsError, TlsOptions, Trust};
-use crate::shard::event::TlsFault;
+use crate::ingest::pg_io::TlsFault;
+use crate::net::tls::{self, Check, Roots, Session, TlsError, TlsOptions, Trust};
 
 const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----";
 

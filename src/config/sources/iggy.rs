@@ -24,7 +24,6 @@ use crate::config::plan::{
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
 use crate::config::reader::{Section, short, words};
-use crate::config::selection::Selection;
 use crate::config::{ConsumerId, MaxConnections, OnBadRecord};
 use crate::time::Timestamp;
 

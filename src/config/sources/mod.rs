@@ -20,7 +20,6 @@ pub(crate) mod postgres_poll;
 pub(crate) mod random;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::batch::TopicName;
-use crate::config::{self, Config, DeliveryPlan, OnMissingDestination, SystemSecrets, Transform};
+use crate::config::{Config, DeliveryPlan, OnMissingDestination, SystemSecrets, Transform};
 
 const HEAD: &str = "[daemon]\nstate_dir = \"/s\"\n\
     [clusters.a]\naddress = \"10.0.0.1:1\"\ntoken = \"t\"\n\

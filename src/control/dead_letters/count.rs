@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use super::progress::{Progress, digest, is_replaced};
 use super::runs::{NO_OFFSETS, OffsetRuns};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::batch::TopicName;
 use crate::fanout::dead_letter::DeadLetterMessage;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::iggy_wire::{MessageView, PartitionInfo, Record};
 use crate::status::dead_letters::LetterCount;
 

@@ -18,11 +18,11 @@ use std::time::Duration;
 use self::count::LetterCounter;
 use self::progress::{FileStamp, ProgressFile};
 use super::Control;
-use super::discovery::is_same_cluster;
-use crate::admin_client::{AdminClient, ClusterAdmin};
+use super::mirror::discovery::is_same_cluster;
 use crate::batch::{SourceKey, TopicName};
 use crate::config::{ClusterPlan, Config, OnBadRecord};
-use crate::shard::driver::notify::Latch;
+use crate::iggy_client::admin::{AdminClient, ClusterAdmin};
+use crate::os::notify::Latch;
 use crate::status::dead_letters::LetterCount;
 
 /// The pause between two rounds is this many times the duration of the first, within these limits.

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::runs::{NO_OFFSETS, OffsetRuns};
-use crate::admin_client::{AdminError, PartitionClient};
 use crate::batch::TopicName;
+use crate::iggy_client::admin::{AdminError, PartitionClient};
 use crate::iggy_wire::{MessageView, Record};
-use crate::shard::driver::files::keep_dir_owner;
+use crate::state_dir::keep_dir_owner;
 use crate::statefile::store::MODE;
 
 const VERSION: u32 = 1;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::SourceKey;
 use crate::coordination::{EligibilityEvidence, Member, Unit};
-use crate::shard::snapshot::{ShardReport, SourceFinding};
 use crate::status::reason::{self, Reason};
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::status::{Condition, Status};
 
 /// Another member may not have these faults, and starting a unit again overrules no operator.

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::control::control_file;
+use crate::control::mirror::control_file;
 
 pub(crate) fn path(dir: &Path, source: &str) -> PathBuf {
     dir.join(format!("{source}.shared"))

@@ -40,16 +40,17 @@ use crate::coordination::{
     EligibilityEvidence, Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
     retirement,
 };
-use crate::shard::driver::notify::Notify;
-use crate::shard::driver::wake::listen;
-use crate::shard::mailbox::{Inbox, ShardCommand, SharedSave, mailbox};
-use crate::shard::snapshot::{ShardReport, SourceFinding};
+use crate::os::mailbox::{Inbox, mailbox};
+use crate::os::notify::Notify;
+use crate::os::wake::listen;
+use crate::shard::message::{ShardCommand, SharedSave};
 use crate::statefile::control::{Stop, TopicPair, TopicStart};
 use crate::statefile::store::SaveError;
 use crate::statefile::{StateFiles, format};
 use crate::status::group::GroupStatus;
 use crate::status::losses::{LedgerChange, LossLedger};
 use crate::status::reason;
+use crate::status::report::{ShardReport, SourceFinding};
 use crate::workers::etcd::Etcd;
 
 /// Capacity of the mailbox for etcd's replies.
@@ -408,7 +409,7 @@ impl GroupTask {
         let units = view.apply(update);
         let requested = self.reports.borrow_mut().handle_update(&view, control.clock.now(), age);
         if let Some(max_age) = requested {
-            super::topic_watch::renew_lags(control, max_age);
+            super::mirror::topic_watch::renew_lags(control, max_age);
         }
         self.update(|member| member.handle_update(now, &view, &units));
     }

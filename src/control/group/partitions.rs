@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::TopicPlan;
-use crate::control::provision::NewFeed;
+use crate::control::mirror::provision::NewFeed;
 use crate::coordination::{Record, Unit};
 
 pub(in crate::control) type PartitionKey = (TopicPlan, u32);

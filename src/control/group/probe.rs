@@ -9,11 +9,11 @@ use super::SharedPlan;
 use crate::config::{ClusterPlan, PostgresPlan};
 use crate::control::Control;
 use crate::control::sources::StartFailure;
+use crate::iggy_client::event::CallError;
+use crate::iggy_client::link::Link;
 use crate::iggy_wire::Request;
 use crate::ingest::postgres::errors::disconnected;
-use crate::shard::driver::link::Link;
-use crate::shard::driver::pg::link::PgLink;
-use crate::shard::event::CallError;
+use crate::net::pg::link::PgLink;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 

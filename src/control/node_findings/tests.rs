@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::admin::fixture::{at, feed, shard};
-use crate::shard::cluster::comparison::NodeDeviation;
+use crate::iggy_client::cluster::comparison::NodeDeviation;
 
 /// A cluster of three nodes, of which `n0` is used.
 fn cluster(quorum: Quorum, health: [NodeHealth; 3]) -> Option<ClusterView> {

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use crate::bench::plain_message;
 use crate::demo::testbed::{STREAM, TOPIC};
 use crate::loopback::{Control, ControlError};
-use crate::shard::driver::clock;
+use crate::os::clock;
 
 pub(super) const PARTITIONS: u32 = 4;
 const GROUP: (&str, &str, &str) = (STREAM, TOPIC, "billing");

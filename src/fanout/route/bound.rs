@@ -11,7 +11,7 @@ use super::quick::QuickRules;
 use super::{AdmissionVerdict, Columns};
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
-use crate::config::rules::{Rule, RuleOrigin, TemplatePiece};
+use crate::config::rules::{Rule, RuleOrigin};
 use crate::fanout::dead_letter::KeptValues;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::naming::{BoundTable, NameConversion, Stripped};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::iggy_wire::{Polled, Reply, Request, ServerError};
-use crate::ingest::watcher::StreamSummary;
+use crate::ingest::iggy::watcher::StreamSummary;
 use crate::status::reason::Reason;
 
 /// The most calls that a source has at its worker.

@@ -42,7 +42,7 @@ use self::read_ahead::ReadAhead;
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use self::watch::UpstreamWatch;
 use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
-use super::history::fingerprint;
+use super::iggy::fingerprint::fingerprint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
@@ -56,7 +56,7 @@ use crate::fanout::stamp;
 use crate::fanout::writer::{MessageOrigin, SourceMessage};
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::evidence::Evidence;
+use crate::ingest::iggy::evidence::Evidence;
 use crate::pacing::Delivery;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;

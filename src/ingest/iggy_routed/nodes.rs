@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::config::RoutedMirrorPlan;
-use crate::ingest::evidence::Evidence;
-use crate::ingest::log_identity::Observer;
+use crate::ingest::iggy::evidence::Evidence;
+use crate::ingest::iggy::log_identity::Observer;
 
 #[derive(Debug)]
 pub(super) struct UpstreamNodes {

@@ -13,13 +13,13 @@ use super::read_ahead::Backlog;
 use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
-use crate::ingest::anchor::{Anchor, AnchorReply, Tie};
-use crate::ingest::history::{end_of_log_read, end_of_log_shown, end_of_reply};
-use crate::ingest::holes::is_first_after_crash;
-use crate::ingest::iggy::COUNT_MOST;
-use crate::ingest::log_identity::{
+use crate::ingest::iggy::anchor::{Anchor, AnchorReply, Tie};
+use crate::ingest::iggy::fingerprint::{end_of_log_read, end_of_log_shown, end_of_reply};
+use crate::ingest::iggy::holes::is_first_after_crash;
+use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, Observer, ShownLog, Verdict,
 };
+use crate::ingest::iggy::reader::COUNT_MOST;
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
 

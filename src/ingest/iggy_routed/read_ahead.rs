@@ -11,7 +11,7 @@ use super::partition::MIN_POLL_BYTES;
 use super::upstream::UpstreamRequest;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::iggy_wire::{PollFrom, Request};
-use crate::ingest::iggy::COUNT_MOST;
+use crate::ingest::iggy::reader::COUNT_MOST;
 use crate::pacing::READ_AHEAD_POLL_BYTES;
 
 /// A range has at least this many new messages, because it reads one message twice.

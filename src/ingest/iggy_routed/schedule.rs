@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::ingest::anchor::PathKind;
-use crate::ingest::iggy::{ChangeHint, PendingHints};
-use crate::ingest::poll_timer::PollTimer;
+use crate::ingest::iggy::anchor::PathKind;
+use crate::ingest::iggy::poll_timer::PollTimer;
+use crate::ingest::iggy::reader::{ChangeHint, PendingHints};
 use crate::time::Millis;
 
 /// A new schedule is due at once.

@@ -7,7 +7,7 @@ use super::partition::PartitionReader;
 use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use super::upstream::UpstreamRequest;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::ingest::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
+use crate::ingest::iggy::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::{Millis, UnixMicros};
 
 /// The time between two lookups of a topic that waits for the comparison of the nodes.

@@ -7,7 +7,7 @@ use super::upstream::USUAL_REPLY;
 use super::window::{PlannedRequest, Purpose};
 use crate::config::{IdlePace, TopicPlan};
 use crate::iggy_wire::Request;
-use crate::ingest::watcher::{
+use crate::ingest::iggy::watcher::{
     TopicChange, TopicWatcher, UNSUITABLE_RETRY_DELAY, WatchFailure, WatchRequest,
     max_summary_bytes,
 };

@@ -14,7 +14,7 @@ use super::upstream::{USUAL_REPLY, UpstreamRequest};
 use crate::config::MaxConnections;
 use crate::config::budget::USUAL_BATCH;
 use crate::iggy_wire::Request;
-use crate::ingest::watcher::WatchRequest;
+use crate::ingest::iggy::watcher::WatchRequest;
 use crate::pacing::{Delivery, PacedLanes};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::{Millis, Now};

@@ -40,14 +40,9 @@ mod unwritable;
 #[cfg(test)]
 pub mod wire;
 
-pub use crate::ingest::postgres::envelope::{
-    Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Rendered,
-};
-pub use crate::ingest::postgres::relation::{Relation, RelationColumn};
-pub use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
+pub use crate::ingest::postgres::envelope::{Envelope, EnvelopeOptions, Rendered};
+pub use crate::ingest::postgres::row::{Item, Op, Row, Spill};
 pub use error::StreamError;
 pub use position::{Position, Timelines, Unfinished};
-pub use setup::{Setup, SetupDone, SetupSettings};
-pub use stream::{Stream, StreamCounters, StreamSettings};
-
-pub use crate::ingest::postgres::{envelope, relation, row};
+pub use setup::{Setup, SetupDone};
+pub use stream::{Stream, StreamSettings};

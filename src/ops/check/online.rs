@@ -38,11 +38,11 @@ use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::table_record;
 use crate::ingest::source::SourceError;
+use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::check::used_destinations;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
+use crate::os::runtime::{IoDriver, Runtimes};
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -83,7 +83,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         // An unreachable cluster is reported once.
         let is_reached =
             [&listed.from, &listed.to].iter().all(|it| inventory.reached(&it.key).is_some());
-        if has_patterns(plan, listed) && (is_reached || selected.failure.is_none()) {
+        if has_patterns(listed) && (is_reached || selected.failure.is_none()) {
             findings.extend(selected.findings(listed));
         }
         let unused = selected.unused();
@@ -156,7 +156,7 @@ fn upstream_findings(
     }
 }
 
-fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {
+fn has_patterns(mirror: &MirrorPlan) -> bool {
     !mirror.selection.patterns.is_empty()
 }
 
@@ -164,9 +164,9 @@ fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {
 async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected>, Inventory)> {
     let mut selected = Vec::new();
     for mirror in &config.mirrors {
-        selected.push(if has_patterns(config, mirror) {
+        selected.push(if has_patterns(mirror) {
             let resolver = Resolver::new(ResolverThread::for_clusters(&config.clusters)?)?;
-            let clusters = MirrorClusters::new(config, mirror, &resolver);
+            let clusters = MirrorClusters::new(mirror, &resolver);
             let selected = Selected::ask(config, mirror, &clusters).await;
             clusters.close().await;
             selected

@@ -4,20 +4,20 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin_client::{
-    AdminClient, AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
-};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, TopicPlan};
-use crate::control::offsets::is_receipt;
-use crate::control::provision::mark::is_mark;
+use crate::control::mirror::offsets::is_receipt;
+use crate::control::mirror::provision::mark::is_mark;
+use crate::iggy_client::admin::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
+};
 use crate::iggy_wire::{PollFrom, Record, Request};
-use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::iggy::fingerprint::{end_of_empty_reply, fingerprint};
 use crate::ops::clusters::ClusterNames;
 use crate::ops::verify::SavedEntries;
 use crate::ops::verify::difference::{DifferingField, MessageDifference};
 use crate::ops::verify::outcome::{Verified, VerifyOutcome, VerifyVerdict};
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::FeedState;
 
 /// The number of destination topics that are marked as copies.

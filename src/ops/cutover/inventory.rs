@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use super::mistyped;
-use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_client::admin::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::iggy_wire::{PollFrom, Verify};
-use crate::ingest::log_identity::{KnownLog, Observation};
+use crate::ingest::iggy::log_identity::{KnownLog, Observation};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::topics::{self, Refusal};
 use crate::ops::verify::SavedEntries;

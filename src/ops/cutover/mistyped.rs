@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 
 use super::CommandFailure;
-use crate::admin_client::{
-    AdminClient, ClusterAdmin, similar_topics, topic_suggestion, try_side_by_side,
-};
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
 use crate::config::{MirrorPlan, TopicPlan, nearest};
-use crate::control::offsets::Rules;
+use crate::control::mirror::offsets::Rules;
+use crate::iggy_client::admin::{
+    AdminClient, ClusterAdmin, similar_topics, topic_suggestion, try_side_by_side,
+};
 use crate::iggy_wire::{Reply, Request};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::exit::Exit;

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::CommandFailure;
 use super::inventory::UpstreamInventory;
-use crate::admin_client::SoleNode;
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
-use crate::control::offsets::Report;
+use crate::control::mirror::offsets::Report;
 use crate::daemon::left_out::LeftOut;
+use crate::iggy_client::admin::SoleNode;
 use crate::ops::consumer_restart::ConsumerRestart;
 use crate::ops::exit::Exit;
 use crate::ops::tail::export::ExportCommand;

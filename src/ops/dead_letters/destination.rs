@@ -5,7 +5,7 @@ use super::DeadLetterTopic;
 use crate::batch::TopicName;
 use crate::config::{Config, iggy_name_problem};
 use crate::control::dead_letters::letter_writers;
-use crate::control::discovery::is_same_cluster;
+use crate::control::mirror::discovery::is_same_cluster;
 
 pub(super) fn check(
     config: &Config,

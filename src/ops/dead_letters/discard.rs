@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::reader::LetterReader;
 use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text, state, stored_reason};
-use crate::admin_client::AdminClient;
 use crate::control::dead_letters::progress::digest;
+use crate::iggy_client::admin::AdminClient;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::operator::{Declined, Operator};
 

@@ -6,9 +6,9 @@ use std::ops::Range;
 
 use super::filter::LetterFilter;
 use super::order::{PendingUpstreamOffsets, ReadOrder};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
 use crate::control::dead_letters::progress::{Progress, is_replaced};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::{MessageView, Record};
 
 /// The messages of one poll.

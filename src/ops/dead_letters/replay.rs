@@ -14,13 +14,13 @@ use serde_json::json;
 
 use super::reader::{LetterReader, POLL_COUNT, StoredLetter};
 use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text, state};
-use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::control::dead_letters::progress::{Progress, Sending, SentLetters, digest};
 use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer, RestoredMessage};
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
+use crate::iggy_client::admin::{AdminClient, ClusterAdmin, or_refusal};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};

@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::{OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
 use crate::config::selection::Selection;
+use crate::iggy_client::admin::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::TopicInfo;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::directory::{self, SOURCE};
 use super::{MigrationDisplay, REPEAT};
-use crate::admin_client::ClusterAdmin;
 use crate::batch::TopicName;
 use crate::config::Config;
+use crate::iggy_client::admin::ClusterAdmin;
 use crate::ops::check::online::dry_run::TopicDryRun;
 use crate::ops::clusters::MirrorConnections;
 use crate::ops::cutover::inventory::UpstreamInventory;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::directory::MigrationDir;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::running_source::{ConnectToDaemon, RunningSource};
-use crate::shard::driver::child;
+use crate::os::child;
 use crate::statefile::store::MODE;
 
 /// The pause between two attempts to reach a daemon that is starting.

@@ -10,22 +10,21 @@
 //! The flags of the command set a few keys of the configuration. All other keys belong to the
 //! operator, who may have to set a policy there.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use toml::{Table, Value};
 
 use super::MigrationDisplay;
 use crate::config::{self, Config, ConfigErrors, MirrorPlan};
-use crate::control::control_file::replace_durably;
-use crate::control::cut_over::Pauses;
+use crate::control::mirror::control_file::replace_durably;
+use crate::control::mirror::cut_over::Pauses;
 use crate::control::source_lock::SourceLock;
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::statedir;
 use crate::secret::Secret;
-use crate::shard::driver::files::FileFaults;
+use crate::state_dir::FileFaults;
 
 /// The key of the mirror.
 pub(crate) const SOURCE: &str = "migration";

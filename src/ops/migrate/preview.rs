@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::REPEAT;
 use super::directory::{self, SOURCE};
-use crate::admin_client::AdminError;
 use crate::config::{Config, TopicPlan};
+use crate::iggy_client::admin::AdminError;
 use crate::iggy_wire::dialect::Dialect;
 use crate::ops::check::check_servers;
 use crate::ops::check::online::dry_run::{MirrorDryRun, TopicAction, TopicDryRun};
@@ -15,9 +15,8 @@ use crate::ops::cutover::inventory::UpstreamInventory;
 use crate::ops::cutover::summary::few;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::finding::{Class, Finding};
-use crate::ops::statedir;
 use crate::ops::verify::SavedEntries;
-use crate::ops::{plan, verify};
+use crate::ops::{plan, statedir, verify};
 use crate::statefile::StateFiles;
 use crate::status::readiness::{CutoverReadiness, kind};
 

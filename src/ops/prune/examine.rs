@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use super::renames::{LiveTopic, are_renames_confirmed, has_incomplete_successor};
 use super::users;
-use crate::admin_client::{
-    AdminClient, AdminError, ClusterAdmin, PartitionClient, try_side_by_side,
-};
 use crate::batch::{SourceKey, TopicName};
 use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_client::admin::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, try_side_by_side,
+};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Request, TopicInfo};
 use crate::ops::clusters::MirrorClusters;

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_client::admin::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::{PollFrom, Record, TopicInfo};
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{copy_end, marks_of};
 use crate::ops::topics;

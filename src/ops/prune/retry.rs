@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin};
+use crate::iggy_client::admin::{AdminError, AdminErrorCause, ClusterAdmin};
 
 /// The pause before each repetition. A single request has its own, shorter retries.
 const PAUSES: [Duration; 4] = [

@@ -1,11 +1,11 @@
 //! Finds who still uses a copy: another mirror that continues it, or a group that reads it.
 
 use super::examine::PruneVerdict;
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::{SourceKey, TopicName};
 use crate::config::{ClusterPlan, Config, MirrorPlan};
-use crate::control::discovery::is_same_cluster;
-use crate::control::provision::mark;
+use crate::control::mirror::discovery::is_same_cluster;
+use crate::control::mirror::provision::mark;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::statefile::StateFiles;
 use crate::statefile::departures::Departures;
 

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use crate::admin_client::{
-    AdminError, ClusterAdmin, MAX_IN_FLIGHT, PartitionClient, try_side_by_side,
-};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::provision::mark;
+use crate::control::mirror::provision::mark;
+use crate::iggy_client::admin::{
+    AdminError, ClusterAdmin, MAX_IN_FLIGHT, PartitionClient, try_side_by_side,
+};
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
-use crate::ingest::history::{end_of_last_poll, fingerprint, is_from_deleted_topic};
-use crate::ingest::holes::LastBelow;
+use crate::ingest::iggy::fingerprint::{end_of_last_poll, fingerprint, is_from_deleted_topic};
+use crate::ingest::iggy::holes::LastBelow;
 use crate::ops::clusters::{MirrorClusters, with_clusters};
 use crate::ops::rebuild::search::agreement::{Agreement, PartitionEvidence, agreed};
 use crate::ops::rebuild::search::entry::Identity;
@@ -23,7 +23,7 @@ use crate::ops::rebuild::search::reverse::reversed;
 use crate::ops::rebuild::search::{Counted, ReadRequest, Refusal, Search, Side, Step, Verdict};
 use crate::ops::state::forget::EntrySelection;
 use crate::ops::{text, topics};
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::{FeedState, LastMessage};
 use crate::time::UnixMicros;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::forget::EntrySelection;
 use crate::config::{Config, InitialOffset};
-use crate::control::control_file;
+use crate::control::mirror::control_file;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::statefile::StateFiles;
 use crate::statefile::control::ControlState;

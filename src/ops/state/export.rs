@@ -16,16 +16,17 @@ use super::shared_source::EtcdSource;
 use super::{check_source, load, set_aside};
 use crate::batch::SourceKey;
 use crate::config::Config;
-use crate::control::cut_over::Pauses;
 use crate::control::group::{home, marker};
-use crate::control::{control_file, held_topics, import, losses};
+use crate::control::mirror::cut_over::Pauses;
+use crate::control::mirror::{control_file, held_topics};
+use crate::control::{import, losses};
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Hold, Key, Record, record};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::operator::Operator;
 use crate::ops::statedir::StateDir;
-use crate::shard::driver::clock::wall;
-use crate::shard::driver::files::{self, FileFaults};
+use crate::os::clock::wall;
+use crate::state_dir::{self, FileFaults};
 use crate::statefile::inspect::file_name;
 use crate::statefile::{StateFiles, control};
 
@@ -131,7 +132,7 @@ impl Export<'_> {
         let cache = self.local.of(source);
         set_aside(&cache).map_err(|(_, error)| error)?;
         if cache.controlled().next().is_some() {
-            files::set_aside(&self.dir.join(control::file_name(source)), wall().0)?;
+            state_dir::set_aside(&self.dir.join(control::file_name(source)), wall().0)?;
         }
         if let Some(mut file) = all.file {
             file.generation = 1 + cache.usable().map(|it| it.generation).max().unwrap_or(0);

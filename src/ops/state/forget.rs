@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::batch::TopicName;
-use crate::shard::driver::files::{self, FileFaults};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
+use crate::os::runtime::{IoDriver, Runtimes};
+use crate::state_dir::{self, FileFaults};
 use crate::statefile::inspect::FoundFile;
-use crate::statefile::{FeedState, StateFile, StateFiles};
+use crate::statefile::{FeedState, StateFile};
 
 /// The entries to remove.
 #[derive(Clone, Copy, Debug)]
@@ -124,7 +124,7 @@ pub(crate) fn remove(
 
 /// Writes `states`. The caller holds the directory's lock.
 pub fn write(dir: &Path, states: &[StateFile]) -> Result<(), String> {
-    let dir = files::StateDir::new(dir);
+    let dir = state_dir::StateDir::new(dir);
     let faults = FileFaults::default();
     // Epoll is available on every kernel, and is fast enough for a few small files.
     let (mut runtime, _) =
@@ -132,7 +132,7 @@ pub fn write(dir: &Path, states: &[StateFile]) -> Result<(), String> {
     runtime.block_on(async {
         for state in states {
             let save = dir.begin(&state.source, state.shard, state.encode());
-            files::save(&dir, save, &faults).await.map_err(|error| {
+            state_dir::save(&dir, save, &faults).await.map_err(|error| {
                 format!("{error}; run the same command again before the daemon is started")
             })?;
         }

@@ -11,7 +11,7 @@ use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::running_source::{ConnectToDaemon, RunningSource};
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::ops::text;
-use crate::shard::driver::files::LockError;
+use crate::state_dir::LockError;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::is_source_key;
 

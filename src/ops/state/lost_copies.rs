@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::PartitionInfo;
-use crate::ingest::evidence::TopicScope;
+use crate::ingest::iggy::evidence::TopicScope;
 use crate::ops::clusters::with_cluster;
 use crate::ops::exit::CommandError;
 use crate::ops::old_copies::copy_end;

@@ -25,8 +25,8 @@ use std::path::Path;
 use self::saved::SavedState;
 use super::exit::{CommandError, Exit};
 use crate::config::Config;
-use crate::shard::driver::clock::wall;
-use crate::shard::driver::files;
+use crate::os::clock::wall;
+use crate::state_dir;
 use crate::statefile::inspect::FoundFile;
 
 /// A key of etcd or a file, and the file that now has its content.
@@ -59,7 +59,7 @@ pub(crate) fn set_aside(files: &[FoundFile]) -> Result<SetAside, (String, io::Er
     // Microseconds keep the names of two resets within one second distinct.
     let stamp = wall().0;
     let aside = |file: &FoundFile| {
-        let to = files::set_aside(Path::new(&file.file), stamp);
+        let to = state_dir::set_aside(Path::new(&file.file), stamp);
         to.map(|to| (file.file.clone(), to.display().to_string()))
             .map_err(|error| (file.file.clone(), error))
     };

@@ -19,13 +19,13 @@ use super::store::StateStore;
 use super::{check_source, control, load};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, ROUTED_MIRROR, RoutedMirrorPlan};
-use crate::control::control_file;
+use crate::control::mirror::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::iggy_routed;
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::statedir;
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::control::{ControlState, FactKind, Recopy, TopicPair};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -79,7 +79,7 @@ impl RecopyRequest<'_> {
         config: &Config,
         mirror: &MirrorPlan,
     ) -> Result<Option<Vec<RemovedEntry>>, CommandError> {
-        let topic = self.mirrored_topic(config, mirror).ok_or_else(|| self.unknown_topic())?;
+        let topic = self.mirrored_topic(mirror).ok_or_else(|| self.unknown_topic())?;
         let (mut store, files) = self.lock(config)?;
         let rewrite = forget::plan(&files, self.selection, 0).map_err(|why| (Exit::State, why))?;
         let mut state = control::current(&files, &mirror.key);
@@ -120,7 +120,7 @@ impl RecopyRequest<'_> {
     }
 
     /// The selected topic and its copy. Either part of its name may contain a slash.
-    fn mirrored_topic(&self, config: &Config, mirror: &MirrorPlan) -> Option<TopicPair> {
+    fn mirrored_topic(&self, mirror: &MirrorPlan) -> Option<TopicPair> {
         let text = self.selection.topic;
         let listed = mirror.topics.iter().find(|it| self.selection.names(&it.upstream)).cloned();
         let mut names =

@@ -20,7 +20,7 @@ use crate::ops::exit::{CommandError, Exit};
 use crate::ops::operator::Operator;
 use crate::ops::running_source::ConnectToDaemon;
 use crate::ops::statedir;
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::StateFiles;
 use crate::statefile::control::{ControlState, FactKind};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::batch::SourceKey;
 use crate::config::{Config, ConfigErrors, CoordinationPlan};
 use crate::control::group::marker;
-use crate::control::held_topics;
+use crate::control::mirror::held_topics;
 use crate::coordination::{Key, Record, View, record};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::statedir::{self, StateDirError};

@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use super::saved::{self, Location, add_records, key_name, locate};
 use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan, direction};
-use crate::control::cut_over::Pauses;
 use crate::control::group::home;
-use crate::control::{held_topics, losses};
+use crate::control::losses;
+use crate::control::mirror::cut_over::Pauses;
+use crate::control::mirror::held_topics;
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use crate::coordination::{Header, Hold, Key, View};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
-use crate::shard::driver::files::FileFaults;
+use crate::state_dir::FileFaults;
 use crate::statefile::StateFiles;
 use crate::workers::etcd::EtcdClient;
 

@@ -8,12 +8,13 @@ use super::local_source::LocalSource;
 use super::shared_source::EtcdSource;
 use crate::batch::{Direction, TopicName};
 use crate::config::{Config, direction};
-use crate::control::cut_over::Pauses;
 use crate::control::group::home;
-use crate::control::{held_topics, losses};
+use crate::control::losses;
+use crate::control::mirror::cut_over::Pauses;
+use crate::control::mirror::held_topics;
 use crate::coordination::{Header, Hold};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
-use crate::shard::driver::files::FileFaults;
+use crate::state_dir::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
 use crate::status::losses::{Loss, LossLedger};
 

@@ -11,11 +11,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::batch::{Fingerprint, TopicName};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::iggy_wire::{PollFrom, Record, TopicInfo};
-use crate::ingest::anchor::begins_with;
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::anchor::begins_with;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::ops::text::complain;
 use crate::time::UnixMicros;
 

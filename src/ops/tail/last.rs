@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::cursor::PartitionCursor;
-use crate::admin_client::{AdminError, PartitionClient};
+use crate::iggy_client::admin::{AdminError, PartitionClient};
 use crate::iggy_wire::{PollFrom, Record};
 use crate::time::UnixMicros;
 

@@ -31,10 +31,10 @@ pub(super) use self::logs::{ComparedLogs, ReplyMemory};
 use self::record_grid::RecordGrid;
 use super::difference::{Aligned, DifferingField, MessageDifference};
 use super::spans::{OffsetSpan, Sampler};
-use crate::admin_client::AdminError;
+use crate::iggy_client::admin::AdminError;
 use crate::iggy_wire::{PollFrom, Record};
-use crate::ingest::history::fingerprint;
-use crate::ingest::iggy::COUNT_MOST;
+use crate::ingest::iggy::fingerprint::fingerprint;
+use crate::ingest::iggy::reader::COUNT_MOST;
 use crate::statefile::FeedState;
 
 /// The most polls of one partition that wait for their turn or their reply.

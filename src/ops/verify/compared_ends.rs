@@ -14,7 +14,7 @@ use super::SavedEntries;
 use super::outcome::{Verified, VerifyVerdict};
 use super::spans::OffsetSpan;
 use crate::batch::TopicName;
-use crate::control::control_file::replace_durably;
+use crate::control::mirror::control_file::replace_durably;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::statefile::FeedState;
 

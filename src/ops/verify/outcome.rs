@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::compare::MessageTally;
 use super::difference::MessageDifference;
-use crate::admin_client::SoleNode;
 use crate::batch::{Gap, Repeat, SourceKey, TopicName};
 use crate::config::TopicPlan;
+use crate::iggy_client::admin::SoleNode;
 use crate::ops::clusters::ClusterNames;
 use crate::ops::exit::Exit;
 use crate::ops::text::utc;

@@ -14,15 +14,15 @@ use super::compared_ends::ComparedEnds;
 use super::difference::MessageDifference;
 use super::outcome::{VerifyOutcome, VerifyVerdict};
 use super::spans::OffsetSpan;
-use crate::admin_client::{
-    AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
-};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_client::admin::{
+    AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
+};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::v08::CreationTime;
 use crate::ops::clusters::MirrorClusters;
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::quarantine::NodeQuarantine;
-use super::send_choice::{Candidate, WriteKind};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
 use crate::config::ClusterPlan;
-use crate::shard::event::ConnId;
+use crate::iggy_client::cluster::send_choice::{Candidate, WriteKind};
+use crate::iggy_client::event::ConnId;
 use crate::shard::pipeline::conns::{ConnOptions, DOWNSTREAM_CONNECTIONS, Side};
 use crate::shard::pipeline::context::Ctx;
 

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use super::dialer::Dialer;
-use crate::shard::event::{ConnFailure, ConnId};
+use crate::iggy_client::event::ConnId;
+use crate::net::error::ConnFailure;
 use crate::shard::pipeline::conns::DOWNSTREAM_CONNECTIONS;
 use crate::shard::pipeline::context::Ctx;
 

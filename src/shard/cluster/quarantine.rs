@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::nodes::Nodes;
-use crate::shard::snapshot::ForeignNode;
+use crate::iggy_client::cluster::nodes::Nodes;
+use crate::status::report::ForeignNode;
 use crate::time::Millis;
 
 /// How long an address is avoided. It is tried again afterwards, because the node may be a follower
@@ -47,7 +47,7 @@ impl NodeQuarantine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::event::Place;
+    use crate::net::error::Place;
 
     #[test]
     fn only_addresses_that_are_named_stay_quarantined() {

@@ -5,17 +5,17 @@
 //! uses a kernel timer. Both drivers wait for it like for a socket.
 
 use std::cell::Cell;
-use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream as StdStream;
-use std::ptr;
 use std::rc::Rc;
 use std::time::Duration;
+use std::{io, ptr};
 
 use monoio::net::UnixStream;
 
-use super::clock::Clock;
-use super::queue::EventQueue;
+use crate::os::clock::Clock;
+use crate::os::queue::EventQueue;
+use crate::shard::event::Input;
 use crate::time::Millis;
 
 /// The extra delay if the runtime cannot wait for the timer.
@@ -35,7 +35,7 @@ struct Timer {
 
 impl Alarm {
     /// Starts a timer that wakes the reader of `events`.
-    pub fn start(events: Rc<EventQueue>) -> io::Result<Alarm> {
+    pub fn start(events: Rc<EventQueue<Input>>) -> io::Result<Alarm> {
         let fd = UnixStream::from_std(StdStream::from(create()?))?;
         let timer = Rc::new(Timer { fd, at: Cell::new(None) });
         let alarm = Alarm { timer: timer.clone() };
@@ -100,8 +100,8 @@ mod tests {
     use std::future::poll_fn;
     use std::task::Poll;
 
-    use super::super::runtime::{IoDriver, Runtimes};
     use super::*;
+    use crate::os::runtime::{IoDriver, Runtimes};
 
     #[test]
     fn it_rings_when_it_was_set_to_last_and_never_before() {

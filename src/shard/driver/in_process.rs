@@ -13,16 +13,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::conn::{Conn, Dial};
-use super::queue::EventQueue;
 use crate::config::ClusterPlan;
+use crate::iggy_client::client::{
+    BodyAction, Client, ClientOutput, SessionCache, SocketId, parse_handshake_header,
+};
+use crate::iggy_client::conn::{Conn, Dial};
+use crate::iggy_client::event::{ClientEvent, Ticket};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
-use crate::shard::client::{
-    BodyAction, Client, ClientOutput, SessionCache, SocketId, parse_handshake_header,
-};
-use crate::shard::event::{ConnFailure, Place, Ticket};
+use crate::net::error::{ConnFailure, Place};
+use crate::os::queue::{EventQueue, Sink};
 use crate::time::Millis;
 
 /// A broker that belongs to one thread.
@@ -53,7 +54,7 @@ pub(super) enum IggyConn {
 /// clock never advances and nothing times out.
 pub(super) struct InProcessConn {
     cluster: Arc<ClusterPlan>,
-    events: Rc<EventQueue>,
+    events: Sink<ClientEvent>,
     broker: SharedBroker,
     client: RefCell<Client>,
     /// The broker's id of each open socket.
@@ -112,7 +113,7 @@ impl InProcessConn {
                 }
                 ClientOutput::Reset { socket } => (socket, Err(ConnFailure::Closed)),
                 ClientOutput::Event(event) => {
-                    self.events.push_input(event);
+                    (self.events)(event);
                     continue;
                 }
                 ClientOutput::ConnEvent(_)
@@ -177,14 +178,15 @@ fn protocol_violation(why: &str) -> ConnFailure {
 
 #[cfg(test)]
 mod tests {
-    use super::super::resolve::{Resolver, ResolverThread};
-    use super::super::runtime::{IoDriver, Runtimes};
     use super::*;
     use crate::config::Credentials;
+    use crate::iggy_client::event::{ConnId, Failure};
     use crate::iggy_wire::frame::OP_REGISTER;
     use crate::iggy_wire::{Reply, Request};
     use crate::loopback::{InProcessBroker, Tally};
-    use crate::shard::event::{ConnFailure, ConnId, Failure, Input};
+    use crate::net::error::ConnFailure;
+    use crate::net::resolve::{Resolver, ResolverThread};
+    use crate::os::runtime::{IoDriver, Runtimes};
 
     /// A broker that accepts logins and answers no other request.
     struct Mute(InProcessBroker);
@@ -211,7 +213,7 @@ mod tests {
     fn opened(
         broker: impl Broker + 'static,
         password: &str,
-        then: impl FnOnce(&InProcessConn, &mut dyn FnMut() -> Vec<Input>),
+        then: impl FnOnce(&InProcessConn, &mut dyn FnMut() -> Vec<ClientEvent>),
     ) {
         let plan = ClusterPlan {
             key: "sink".into(),
@@ -228,7 +230,8 @@ mod tests {
         };
         let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().expect("a runtime");
         runtime.block_on(async {
-            let events: Rc<EventQueue> = Rc::default();
+            let queue: Rc<EventQueue<ClientEvent>> = Rc::default();
+            let events = queue.sink();
             let resolver = Resolver::new(ResolverThread::start().expect("a thread"));
             let resolver = resolver.expect("a resolver");
             let dial =
@@ -240,7 +243,7 @@ mod tests {
             );
             let mut seen = || {
                 let mut events = Vec::new();
-                dial.events.take_inputs(&mut events);
+                queue.take_inputs(&mut events);
                 events
             };
             then(&conn, &mut seen);
@@ -251,25 +254,25 @@ mod tests {
     fn every_request_has_one_reply_and_every_connection_one_end() {
         opened(broker(), "iggy", |conn, seen| {
             let up = seen();
-            assert!(matches!(&up[..], [Input::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
+            assert!(matches!(&up[..], [ClientEvent::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
             let create = Request::CreateStream { stream: "s".into() };
             conn.call(Ticket(1), create.clone().into(), 4096);
             conn.call(Ticket(2), create.clone().into(), 4096);
             let replies = seen();
-            let [Input::Replied { ticket: Ticket(1), result: Ok(Reply::Done), .. }, again] =
+            let [ClientEvent::Replied { ticket: Ticket(1), result: Ok(Reply::Done), .. }, again] =
                 &replies[..]
             else {
                 panic!("{replies:?}")
             };
-            let refused = Input::replied(Ticket(2), Err(Failure::Refused(1012)));
+            let refused = ClientEvent::replied(Ticket(2), Err(Failure::Refused(1012)));
             assert_eq!(format!("{again:?}"), format!("{refused:?}"));
             conn.drive(Client::close);
             conn.drive(Client::close);
             conn.call(Ticket(3), create.into(), 4096);
             let end = seen();
             let [
-                Input::ConnDown { cause: ConnFailure::Closed, .. },
-                Input::Replied { ticket: Ticket(3), result: Err(Failure::Lost), .. },
+                ClientEvent::ConnDown { cause: ConnFailure::Closed, .. },
+                ClientEvent::Replied { ticket: Ticket(3), result: Err(Failure::Lost), .. },
             ] = &end[..]
             else {
                 panic!("{end:?}")
@@ -281,7 +284,7 @@ mod tests {
     fn a_refused_login_is_the_end_of_the_connection() {
         opened(broker(), "wrong", |conn, seen| {
             let end = seen();
-            let [Input::ConnDown { cause: ConnFailure::Login { .. }, .. }] = &end[..] else {
+            let [ClientEvent::ConnDown { cause: ConnFailure::Login { .. }, .. }] = &end[..] else {
                 panic!("{end:?}")
             };
             conn.drive(Client::close);
@@ -292,24 +295,27 @@ mod tests {
     #[test]
     fn silence_and_replies_beyond_their_limit_end_the_connection() {
         opened(Mute(broker()), "iggy", |conn, seen| {
-            assert!(matches!(&seen()[..], [Input::ConnUp { .. }]));
+            assert!(matches!(&seen()[..], [ClientEvent::ConnUp { .. }]));
             conn.call(Ticket(1), Request::Ping.into(), 4096);
             let end = seen();
             let [
-                Input::Replied { ticket: Ticket(1), result: Err(_), .. },
-                Input::ConnDown { cause: ConnFailure::Protocol(_), .. },
+                ClientEvent::Replied { ticket: Ticket(1), result: Err(_), .. },
+                ClientEvent::ConnDown { cause: ConnFailure::Protocol(_), .. },
             ] = &end[..]
             else {
                 panic!("{end:?}")
             };
         });
         opened(broker(), "iggy", |conn, seen| {
-            assert!(matches!(&seen()[..], [Input::ConnUp { .. }]));
+            assert!(matches!(&seen()[..], [ClientEvent::ConnUp { .. }]));
             conn.call(Ticket(1), Request::Ping.into(), 255);
             let end = seen();
             let [
-                Input::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },
-                Input::ConnDown { cause: ConnFailure::TooLarge { size: 256, limit: 255 }, .. },
+                ClientEvent::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },
+                ClientEvent::ConnDown {
+                    cause: ConnFailure::TooLarge { size: 256, limit: 255 },
+                    ..
+                },
             ] = &end[..]
             else {
                 panic!("{end:?}")

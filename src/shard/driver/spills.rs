@@ -10,18 +10,17 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::fs;
-use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::{fs, io};
 
 use monoio::fs::{File, OpenOptions};
 
-use super::notify::Notify;
-use super::queue::EventQueue;
 use crate::batch::FeedId;
 use crate::ingest::postgres::row::Spill;
+use crate::os::notify::Notify;
+use crate::os::queue::EventQueue;
 use crate::shard::event::Input;
 use crate::statefile::store::MODE;
 
@@ -35,12 +34,12 @@ struct SpillQueue {
     dir: PathBuf,
     queue: RefCell<VecDeque<(FeedId, Spill)>>,
     changed: Notify,
-    events: Rc<EventQueue>,
+    events: Rc<EventQueue<Input>>,
 }
 
 impl Spills {
     /// Starts the task in the current runtime.
-    pub fn start(dir: PathBuf, events: Rc<EventQueue>) -> Spills {
+    pub fn start(dir: PathBuf, events: Rc<EventQueue<Input>>) -> Spills {
         let queue = RefCell::default();
         let inner = Rc::new(SpillQueue { dir, queue, changed: Notify::default(), events });
         monoio::spawn(run(inner.clone()));
@@ -115,7 +114,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::shard::driver::runtime::{IoDriver, Runtimes};
+    use crate::os::runtime::{IoDriver, Runtimes};
 
     fn on_both(test: impl AsyncFn(PathBuf)) {
         for driver in [IoDriver::Epoll, IoDriver::Uring] {
@@ -125,7 +124,7 @@ mod tests {
         }
     }
 
-    async fn end(events: &EventQueue) -> Result<Vec<u8>, String> {
+    async fn end(events: &EventQueue<Input>) -> Result<Vec<u8>, String> {
         loop {
             match events.pop_input() {
                 Some(Input::Spilled { result, .. }) => return result,

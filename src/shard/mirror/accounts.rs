@@ -14,7 +14,7 @@ use super::later_logs::LaterLogs;
 use super::parts::{FeedTransition, Flow, report_and_recheck};
 use super::topic::UpstreamTopic;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::ingest::log_identity::Observer;
+use crate::ingest::iggy::log_identity::Observer;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::witness::Witness;
 use crate::status::losses::LossKind;

@@ -8,9 +8,10 @@
 
 use super::resuming::compare::MAX_COMPARED_BYTES;
 use crate::batch::FeedId;
+use crate::config::budget::OVERSIZE_PERMIT_BYTES;
 use crate::shard::event::Output;
-use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
+use crate::shard::message::ShardMessage;
+use crate::shard::pipeline::budget::Reservation;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
 

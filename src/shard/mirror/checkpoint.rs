@@ -19,13 +19,13 @@ use std::sync::Arc;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::snapshot::FeedMap;
 use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::status::losses::{Loss, LossKind, partition_subject};
+use crate::status::report::FeedMap;
 use crate::time::Millis;
 
 /// Prepares `entry` for a copy that starts at destination offset `end`. If that is 0, trailing

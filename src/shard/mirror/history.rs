@@ -14,14 +14,15 @@ use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use super::topic::UpstreamTopic;
 use crate::batch::{Fingerprint, TopicName};
 use crate::config::OnHistoryChanged;
+use crate::iggy_client::event::ConnId;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, TopicInfo};
-use crate::ingest::history::{end_of_log_shown, fingerprint, is_from_deleted_topic};
-use crate::ingest::log_identity::{
+use crate::ingest::iggy::fingerprint::{end_of_log_shown, fingerprint, is_from_deleted_topic};
+use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
 use crate::sabotage::Sabotage;
-use crate::shard::event::{ConnId, FeedSpec};
+use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;

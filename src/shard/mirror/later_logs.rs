@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::iggy_wire::TopicInfo;
-use crate::ingest::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
+use crate::ingest::iggy::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::Millis;
 
 /// Beyond this number of logs, the oldest is reported without waiting for more evidence (I5).

@@ -6,13 +6,12 @@ use super::copying::poll::FeedPoller;
 use super::history::describe_deleted;
 use super::idling::watch::IdleTopicMonitors;
 use super::parts::{FeedConfig, MirrorFeedComponents};
-use crate::batch::{FeedId, SourceKey};
-use crate::ingest::evidence::Evidence;
+use crate::batch::SourceKey;
+use crate::ingest::iggy::evidence::Evidence;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
-use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedReport};
-use crate::statefile::control::StopCause;
-use crate::status::{Condition, Status, condition, reason};
+use crate::status::report::{CopyVerdict, FeedReport};
+use crate::status::{Condition, Status, reason};
 use crate::time::{Millis, Now};
 
 /// The parts of a feed that status reads.

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::ingest::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
+use crate::ingest::iggy::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
 use crate::shard::event::FeedSpec;
 use crate::time::{Millis, UnixMicros};
 

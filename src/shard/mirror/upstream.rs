@@ -13,12 +13,13 @@ use super::stage::FeedStage;
 use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
+use crate::iggy_client::event::ConnId;
+use crate::iggy_client::wait::Finding;
 use crate::iggy_wire::{Polled, Verify};
-use crate::ingest::iggy::{ChangeHint, Reader};
-use crate::shard::event::{ConnId, FeedSpec, Output};
+use crate::ingest::iggy::reader::{ChangeHint, Reader};
+use crate::shard::event::{FeedSpec, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Conns};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::wait::Finding;
 use crate::time::Millis;
 
 /// A feed that has moved for its long polls returns to its first connection when it has this

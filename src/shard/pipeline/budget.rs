@@ -19,11 +19,7 @@ use std::collections::VecDeque;
 use super::buffer_wait::BufferWaitQueue;
 use super::fair_queue::{FairMemoryQueue, MemoryClaim};
 use super::reserve::Reserve;
-use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
-
-/// The bytes that the holder of the oversize permit may buffer beyond the shard's limit. They
-/// suffice for the largest message that Iggy accepts.
-pub const OVERSIZE_PERMIT_BYTES: u64 = 64 * 1024 * 1024 + 64 * 1024;
+use crate::config::budget::{self, FEED_SHARE, OVERSIZE_PERMIT_BYTES, SHARD_RESERVE};
 
 /// The memory accounting of one shard.
 #[derive(Debug)]

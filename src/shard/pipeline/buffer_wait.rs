@@ -16,7 +16,8 @@ use std::time::Duration;
 use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::FEED_SHARE;
-use crate::shard::event::{ConnId, Wake};
+use crate::iggy_client::event::ConnId;
+use crate::shard::event::Wake;
 use crate::time::Millis;
 
 /// A feed whose backlog has at most this many bytes does not queue, because a few small polls read

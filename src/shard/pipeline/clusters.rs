@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ingest::evidence::Evidence;
-use crate::shard::cluster::send_choice::{Candidate, WriteHints, WriteKind};
-use crate::shard::cluster::view::ClusterView;
+use crate::iggy_client::cluster::send_choice::{Candidate, WriteHints, WriteKind};
+use crate::iggy_client::cluster::view::ClusterView;
+use crate::ingest::iggy::evidence::Evidence;
 use crate::time::Millis;
 
 #[derive(Debug, Default)]

@@ -20,13 +20,15 @@ use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{ClusterPlan, MirrorPlan, same_address};
+use crate::iggy_client::cluster::nodes::Nodes;
+use crate::iggy_client::cluster::send_choice::WriteKind;
+use crate::iggy_client::cluster::view::ClusterView;
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
+use crate::iggy_client::wait::Capabilities;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
+use crate::net::error::{ConnFailure, Place};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
-use crate::shard::cluster::nodes::Nodes;
-use crate::shard::cluster::send_choice::WriteKind;
-use crate::shard::cluster::view::ClusterView;
-use crate::shard::event::{ConnFailure, ConnId, Failure, Output, Place, Ticket};
-use crate::shard::wait::Capabilities;
+use crate::shard::event::Output;
 use crate::time::{Millis, Now};
 
 /// The most upstream connections that the feeds of one source are assigned on one shard. There are

@@ -8,17 +8,19 @@ use super::clusters::KnownClusters;
 use super::context::Ctx;
 use super::gap_reporter::GapReporter;
 use crate::batch::{FeedId, SourceKey};
+use crate::iggy_client::event::ConnId;
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::event::{ConnFailure, ConnId, Output};
-use crate::shard::mailbox::ShardMessage;
+use crate::net::error::ConnFailure;
+use crate::shard::event::Output;
+use crate::shard::message::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::report::FeedReporter;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::LagTimes;
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::status::losses::LedgerChange;
+use crate::status::report::LagTimes;
 use crate::time::{Millis, Now};
 
 /// A mirror feed or a routed feed.

@@ -16,7 +16,7 @@ use super::feeds::{Feeds, ScheduledFeed};
 use super::source::ShardSource;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::event::{Output, Wake};
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::message::ShardMessage;
 use crate::time::Millis;
 
 type SourcesByKey = BTreeMap<SourceKey, ShardSource>;

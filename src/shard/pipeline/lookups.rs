@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use super::waiter::RequestOrigin;
 use crate::batch::TopicName;
+use crate::iggy_client::event::{ConnId, Ticket};
 use crate::iggy_wire::TopicInfo;
-use crate::shard::event::{ConnId, Ticket};
 
 type LookupKey = (ConnId, TopicName);
 

@@ -25,7 +25,7 @@ pub(crate) mod source;
 pub(crate) mod waiter;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,29 +38,29 @@ use self::lookups::SharedTopicLookup;
 use self::paths::Pacing;
 use self::source::ShardSource;
 use self::waiter::{RequestOrigin, RequestPurpose};
-use super::event::{
-    ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
-};
-use super::mailbox::ShardMessage;
-use super::snapshot::{FeedReport, RoutedReport, ShardReport};
-use super::wait::ConnEvent;
+use super::event::{FeedSpec, Input, Output, Wake};
+use super::message::ShardMessage;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::producer::Token;
+use crate::iggy_client::cluster::view::{ClusterView, NodeHealth};
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
+use crate::iggy_client::wait::ConnEvent;
 use crate::iggy_wire::Reply;
 use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::cluster::view::{ClusterView, NodeHealth};
+use crate::net::error::{ConnFailure, Place};
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::idling::watch::{IdleMonitorCtx, IdleTopicMonitors, reserve_use_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
-use crate::shard::snapshot::{CopyVerdict, LagTimes};
+use crate::statefile::store::SaveError;
 use crate::status::bottleneck::Bottleneck;
+use crate::status::report::{FeedReport, LagTimes, RoutedReport, ShardReport};
 use crate::status::{Status, reason};
 use crate::time::{Millis, Now};
 
@@ -167,7 +167,12 @@ impl Pipeline {
     }
 
     /// Fills in the part of a status report that the driver does not know.
-    pub(crate) fn report(&mut self, now: Now, status: &mut ShardReport) {
+    pub(crate) fn report(
+        &mut self,
+        now: Now,
+        usage: &ShardResourceUsage,
+        status: &mut ShardReport,
+    ) {
         let shard = &mut status.figures;
         (shard.buffered, shard.buffer_limit) = self.buffered();
         (shard.saves, shard.save_failures) = self.saves();
@@ -175,7 +180,7 @@ impl Pipeline {
         status.routed = self.routed_reports(now);
         status.lag_times = self.lag_times(now);
         status.clusters_awaiting_views = self.clusters().awaiting_views();
-        status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
+        status.bottlenecks = self.bottlenecks(now, usage);
     }
 
     /// Returns the status of every mirror feed.

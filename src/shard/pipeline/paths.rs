@@ -5,9 +5,10 @@
 //! of the window.
 
 use crate::batch::FeedId;
+use crate::iggy_client::event::Ticket;
 use crate::pacing::{Direction, Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
-use crate::shard::event::{Output, Ticket};
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::event::Output;
+use crate::shard::message::ShardMessage;
 use crate::time::{Millis, Now};
 
 /// How many connections a pipeline without pacing uses to read a backlog from a distant cluster.

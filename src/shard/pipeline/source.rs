@@ -12,7 +12,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::config::TopicPlan;
 use crate::fanout::send_limit::SendLimit;
-use crate::shard::event::{FeedSpec, Output, SaveError};
+use crate::shard::event::{FeedSpec, Output};
 use crate::shard::mirror::copying::bottleneck::{
     BottleneckDiagnosis, BottleneckSample, ShardResourceUsage,
 };
@@ -21,6 +21,7 @@ use crate::shard::mirror::copying::send_claims::DestinationConnClaims;
 use crate::shard::mirror::copying::throttle::ByteTokenBucket;
 use crate::statefile::balanced_acks::{BalancedAcks, SavedAcks, SavedLog};
 use crate::statefile::routed::RoutedState;
+use crate::statefile::store::SaveError;
 use crate::statefile::{FeedState, StateFile};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::{Condition, condition, reason};

@@ -9,10 +9,10 @@ use crate::config::DeliveryPlan;
 use crate::fanout::admission::Reason as Refusal;
 use crate::fanout::producer::{DeliveryObstacle, Producer};
 use crate::ingest::source::{Input, Oversized};
-use crate::shard::event::ConnFailure;
+use crate::net::error::ConnFailure;
 use crate::shard::pipeline::source::describe_stalled_save;
 use crate::status::reason::{self, Reason};
-use crate::status::{Condition, Status, condition};
+use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
 /// A healthy cluster has accepted a write within this time, even if all its nodes had to be tried.

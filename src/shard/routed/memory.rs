@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::batch::FeedId;
+use crate::config::budget::OVERSIZE_PERMIT_BYTES;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{BatchId, Input, MAX_INPUT, Oversized};
 use crate::shard::event::Output;
-use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
+use crate::shard::message::ShardMessage;
+use crate::shard::pipeline::budget::Reservation;
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 

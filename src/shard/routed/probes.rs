@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::TopicName;
+use crate::iggy_client::cluster::quorum;
+use crate::iggy_client::event::{ConnId, Failure};
 use crate::iggy_wire::Reply;
 use crate::shard::cluster::quarantine::NodeQuarantine;
-use crate::shard::cluster::quorum;
-use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::snapshot::ForeignNode;
+use crate::status::report::ForeignNode;
 use crate::time::Millis;
 
 /// The pause after a probe that has proved nothing.

@@ -1,5 +1,5 @@
 //! Keeps the node that each kind of request of a routed feed goes to, and the connections to it.
-//! [`send_choice`](crate::shard::cluster::send_choice) chooses the nodes.
+//! [`send_choice`](crate::iggy_client::cluster::send_choice) chooses the nodes.
 //!
 //! A read goes to the same node as the writes that depend on it. A lookup thus shows a topic that
 //! was just created, and `exactly_once` reads the log to which it appends.
@@ -11,15 +11,16 @@ use std::time::Duration;
 use super::probes::NodeProbes;
 use crate::batch::TopicName;
 use crate::fanout::producer::{FOLLOWER_PATIENCE, Token};
+use crate::iggy_client::cluster::send_choice::{NodeWalk, WriteKind};
+use crate::iggy_client::event::{ConnId, Failure};
 use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::net::error::ConnFailure;
 use crate::shard::cluster::dialer::Dialer;
 use crate::shard::cluster::node_conns::{ConnChoice, NodeConns};
-use crate::shard::cluster::send_choice::{NodeWalk, WriteKind};
-use crate::shard::event::{ConnFailure, ConnId, Failure};
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Reach, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
-use crate::shard::snapshot::ForeignNode;
+use crate::status::report::ForeignNode;
 use crate::time::Millis;
 
 /// The least time before a failed request for the roster is repeated on the same connection.

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use crate::config::DeliveryPlan;
 use crate::fanout::queues::{QueueId, SendBounds};
 use crate::fanout::send_size::{SMALL, SendSize};
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::ServerError;
-use crate::shard::event::Failure;
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Now;
 

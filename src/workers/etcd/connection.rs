@@ -13,7 +13,7 @@ use super::requests;
 use crate::config::value::show_duration;
 use crate::config::{ClientTls, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::LeaseId;
-use crate::shard::driver::{access, tls};
+use crate::net::{access, tls};
 use crate::tls_errors::{self, TlsPeer};
 
 /// The least time that a page of a read or a login may take. etcd hashes passwords slowly.

@@ -23,7 +23,7 @@ pub(crate) use self::connection::check_tls_files;
 use self::endpoints::EtcdEndpoints;
 use crate::config::CoordinationPlan;
 use crate::coordination::store::{Reply, Request};
-use crate::shard::mailbox::ChannelSender;
+use crate::os::mailbox::ChannelSender;
 
 /// The least time that a request of a daemon may take.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);

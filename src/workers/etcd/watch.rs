@@ -15,7 +15,7 @@ use super::deliver;
 use super::endpoints::{EndpointUse, EtcdEndpoints};
 use crate::coordination::Key;
 use crate::coordination::store::{Entry, Reply, Update};
-use crate::shard::mailbox::ChannelSender;
+use crate::os::mailbox::ChannelSender;
 
 /// The keys in one answer to a read.
 const PAGE: usize = 5_000;

@@ -18,12 +18,12 @@ use super::exchange::{Exchange, PendingRequests, PortCell};
 use super::paths::EndpointPaths;
 use super::reply::{self, Rejection, Response};
 use super::signature::SignatureVerifier;
-use crate::admin::requests::StatusCounts;
 use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::http::Submission;
-use crate::shard::driver::clock::wall;
+use crate::os::clock::wall;
+use crate::status::requests::StatusCounts;
 use crate::workers::Port;
 
 /// Iggy's kind of a user header that holds bytes.

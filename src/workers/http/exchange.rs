@@ -197,8 +197,9 @@ mod tests {
 
     use super::*;
     use crate::config::{Config, SystemSecrets};
+    use crate::os::mailbox::mailbox;
     use crate::shard::event::Input;
-    use crate::shard::mailbox::{ShardCommand, mailbox};
+    use crate::shard::message::ShardCommand;
 
     #[test]
     fn a_cancel_outlasts_a_full_mailbox_and_follows_only_an_event_that_was_sent() {

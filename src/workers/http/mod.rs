@@ -22,7 +22,6 @@ mod pool;
 mod reply;
 mod server;
 mod signature;
-pub(crate) mod tls;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,14 +38,15 @@ use self::exchange::PortCell;
 use self::paths::EndpointPaths;
 use self::server::{ListenerMessage, MAX_SURPLUS_CONNECTIONS, WebhookServer};
 use super::Port;
-use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::config::http::HttpPlan;
 use crate::config::http::listener::{ListenAddress, ListenerPlan};
 use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerRequest;
-use crate::shard::driver::limits::raise_open_files;
-use crate::shard::mailbox::WorkerHandle;
+use crate::net::server_tls;
+use crate::os::limits::raise_open_files;
+use crate::shard::message::WorkerHandle;
+use crate::status::requests::RequestCounts;
 
 /// Connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
@@ -174,7 +174,7 @@ impl WebhookListener {
         room: usize,
     ) -> io::Result<WebhookListener> {
         let mut plan = sources[0].listener.clone();
-        let tls = plan.tls.as_ref().map(tls::load).transpose().map_err(io::Error::other)?;
+        let tls = plan.tls.as_ref().map(server_tls::load).transpose().map_err(io::Error::other)?;
         let socket = bind(&plan).map_err(|error| {
             let advice = "free that address or set another `listen`";
             let text = format!("cannot listen on {}: {error}; {advice}", plan.address);
@@ -244,7 +244,7 @@ impl WebhookListener {
             }
         }
         old.into_keys().for_each(|source| self.send(ListenerMessage::Remove(source)));
-        match self.plan.tls.as_ref().map(tls::load) {
+        match self.plan.tls.as_ref().map(server_tls::load) {
             Some(Ok(tls)) => self.send(ListenerMessage::Tls(tls)),
             Some(Err(why)) => {
                 let address = &self.plan.address;

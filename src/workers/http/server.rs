@@ -29,11 +29,11 @@ use super::exchange::PendingRequests;
 use super::paths::{EndpointPaths, wait_while};
 use super::pool::ConnectionPool;
 use super::reply::{Rejection, Response};
-use super::tls::log_failed_handshake;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::http::listener::ListenerPlan;
 use crate::ingest::http::{HttpReply, ListenerUpdate};
-use crate::shard::driver::clock::wall;
+use crate::net::server_tls::log_failed_handshake;
+use crate::os::clock::wall;
 
 /// Connections beyond `max_connections` that are kept until they have been answered 503.
 pub(super) const MAX_SURPLUS_CONNECTIONS: usize = 64;

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
+use crate::iggy_client::event::{CallError, Failure};
+use crate::iggy_client::link::SharedLink;
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, Verify};
 use crate::ingest::iggy_routed::io::LinkAnswer;
 use crate::pacing::Delivery;
-use crate::shard::driver::link::SharedLink;
-use crate::shard::event::{CallError, Failure};
 
 /// A lane is closed when it has been unused for this long. One that has failed is not used, so it
 /// is replaced after the same time.

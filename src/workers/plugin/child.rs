@@ -18,9 +18,9 @@ use crate::config::{Abi, PluginPlan};
 use crate::ingest::plugin::io::{PluginAnswer, PluginError};
 use crate::ingest::plugin::symbols::{self, Interface};
 use crate::ingest::plugin::wire;
+use crate::os::child::die_with_parent;
 use crate::plugin_abi::Request;
-use crate::shard::driver::child::die_with_parent;
-use crate::shard::driver::plugin::{Hello, encode, frame};
+use crate::plugin_host::{Hello, encode, frame};
 
 /// How often a wait looks at its deadline.
 const TICK: Duration = Duration::from_millis(100);

@@ -19,7 +19,7 @@ use crate::ingest::plugin::io::{PluginAnswer, PluginCall, PluginError, Session};
 use crate::ingest::plugin::symbols;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::plugin_abi::Request;
-use crate::shard::mailbox::WorkerHandle;
+use crate::shard::message::WorkerHandle;
 
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);

@@ -11,7 +11,7 @@ use crate::config::{
     AdmissionMode, CaptureSettings, Config, ConfigError, ConfigErrors, Decoder, DeliveryPlan,
     Durability, EnvelopePlan, KeyEncoding, OnAdmissionFailure, OnCorruptState,
     OnMissingDestination, PartitionBy, PayloadFormat, RequireDurable, SecretError, Secrets,
-    SourceMode, TableName, TableSelection,
+    TableName, TableSelection,
 };
 
 /// Lines 1 to 6.

@@ -35,14 +35,14 @@ fn a_server_of_another_version_is_refused_unless_allowed() {
             plan.allow_untested_server = allowed;
             let client = Client::open(plan);
             match client.next().await {
-                Input::ConnUp { server_version, .. } if allowed => {
+                ClientEvent::ConnUp { server_version, .. } if allowed => {
                     assert_eq!(server_version, "0.10.0-next1");
                     client.conn.close();
                     client.down().await;
                 }
-                Input::ConnDown { cause: ConnFailure::UntestedServer { seen, .. }, .. }
-                    if !allowed =>
-                {
+                ClientEvent::ConnDown {
+                    cause: ConnFailure::UntestedServer { seen, .. }, ..
+                } if !allowed => {
                     assert_eq!(seen, "0.10.0-next1");
                 }
                 other => panic!("{other:?}"),

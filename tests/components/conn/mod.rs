@@ -12,12 +12,13 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::config::{ClusterPlan, Credentials, Settle};
+use crate::iggy_client::conn::{Conn, Dial};
+use crate::iggy_client::event::{ClientEvent, ConnId, Failure, Ticket};
 use crate::iggy_wire::{PollFrom, Reply, Request};
-use crate::shard::driver::conn::{Conn, Dial};
-use crate::shard::driver::queue::EventQueue;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Ticket};
+use crate::net::error::ConnFailure;
+use crate::net::resolve::{Resolver, ResolverThread};
+use crate::os::queue::EventQueue;
+use crate::os::runtime::{IoDriver, Runtimes};
 
 const LOGIN_REPLY: &[u8] = include_bytes!("../../golden/iggy/raw_010_c1_rep_op1_status0.bin");
 const BAD_LOGIN: &[u8] = include_bytes!("../../golden/iggy/raw_006_c1_evict9.bin");
@@ -143,7 +144,7 @@ fn cluster(addresses: &[&str]) -> ClusterPlan {
 
 struct Client {
     conn: Conn,
-    events: Rc<EventQueue>,
+    events: Rc<EventQueue<ClientEvent>>,
 }
 
 impl Client {
@@ -153,10 +154,14 @@ impl Client {
         let resolver = Resolver::new(thread).expect("a mailbox");
         Client::with(plan, events, resolver)
     }
-    fn with(plan: ClusterPlan, events: Rc<EventQueue>, resolver: Rc<Resolver>) -> Client {
+    fn with(
+        plan: ClusterPlan,
+        events: Rc<EventQueue<ClientEvent>>,
+        resolver: Rc<Resolver>,
+    ) -> Client {
         let cluster = Arc::new(plan);
         let conn = ConnId(1);
-        let events_here = events.clone();
+        let events_here = events.sink();
         let dial = Dial { conn, cluster, node: None, events: events_here, resolver };
         let conn = Conn::open(dial, Default::default());
         Client { conn, events }
@@ -168,33 +173,33 @@ impl Client {
     }
     async fn expect_up(&self) {
         match self.next().await {
-            Input::ConnUp { conn: ConnId(1), server_version, .. } => {
+            ClientEvent::ConnUp { conn: ConnId(1), server_version, .. } => {
                 assert_eq!(server_version, "0.9.0-edge.5");
             }
             other => panic!("not up: {other:?}"),
         }
     }
-    async fn next(&self) -> Input {
+    async fn next(&self) -> ClientEvent {
         monoio::time::timeout(LONG, self.next_event()).await.expect("an event in time")
     }
     /// Leaves out news such as a measured round trip.
-    async fn next_event(&self) -> Input {
+    async fn next_event(&self) -> ClientEvent {
         loop {
             match self.events.next_input().await {
-                Input::Conn(_) => {}
+                ClientEvent::Conn(_) => {}
                 event => return event,
             }
         }
     }
     async fn down(&self) -> ConnFailure {
         match self.next().await {
-            Input::ConnDown { conn: ConnId(1), cause } => cause,
+            ClientEvent::ConnDown { conn: ConnId(1), cause } => cause,
             other => panic!("not down: {other:?}"),
         }
     }
     async fn replied(&self, ticket: u64) -> Result<Reply, Failure> {
         match self.next().await {
-            Input::Replied { ticket: Ticket(seen), result, .. } => {
+            ClientEvent::Replied { ticket: Ticket(seen), result, .. } => {
                 assert_eq!(seen, ticket);
                 result
             }

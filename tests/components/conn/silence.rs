@@ -139,11 +139,11 @@ fn a_busy_connection_does_not_hide_a_read_that_is_never_answered() {
             // The peer needs a tenth of the timeout for each reply.
             assert!(last < 200, "never timed out");
             match client.next().await {
-                Input::Replied { ticket: Ticket(0), result, .. } => {
+                ClientEvent::Replied { ticket: Ticket(0), result, .. } => {
                     assert_eq!(result.expect_err("no reply"), Failure::TimedOut);
                     break;
                 }
-                Input::Replied { ticket: Ticket(seen), result, .. } if seen == last => {
+                ClientEvent::Replied { ticket: Ticket(seen), result, .. } if seen == last => {
                     assert!(result.is_ok());
                     last += 1;
                     client.poll(last, 4096, LONG);
@@ -205,7 +205,7 @@ fn a_half_open_peer_is_noticed_when_idle() {
         let client = Client::up(&address).await;
         let up = Instant::now();
         match monoio::time::timeout(Duration::from_secs(14), client.next_event()).await {
-            Ok(Input::ConnDown { cause, .. }) => {
+            Ok(ClientEvent::ConnDown { cause, .. }) => {
                 assert_eq!(cause, ConnFailure::Silent(Duration::from_millis(200)));
             }
             other => panic!("{other:?}"),

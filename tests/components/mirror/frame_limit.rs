@@ -1,6 +1,6 @@
 //! A destination that closes the connection on a frame above its limit.
 
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::message::ShardMessage;
 
 use super::world::World;
 use super::{SECOND, Status, copied, world};

@@ -3,7 +3,7 @@
 use crate::config::{MirrorPlan, OnDestinationLost, OnHistoryChanged};
 use crate::loopback::Crash;
 use crate::loopback::core::Core;
-use crate::shard::snapshot::Status;
+use crate::status::Status;
 
 use super::world::World;
 use super::{SECOND, copied, copy, meanwhile, plan, world, world_with};

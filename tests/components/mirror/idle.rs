@@ -1,6 +1,6 @@
 //! Partitions with nothing to copy are watched together.
 
-use crate::shard::event::Failure;
+use crate::iggy_client::event::Failure;
 
 use super::*;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::config::MirrorPlan;
 use crate::loopback::{Fault, Scope, Times};
-use crate::shard::snapshot::{FeedReport, Status};
+use crate::status::Status;
+use crate::status::report::FeedReport;
 
 use super::world::World;
 use super::{SECOND, copied, plan, world_with};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::config::{InitialOffset, MirrorPlan, OnHistoryChanged, OnOffsetExpired};
 use crate::loopback::{Fault, Scope, Times};
 use crate::shard::event::Input;
-use crate::shard::snapshot::Status;
+use crate::status::Status;
 
 use super::world::World;
 use super::{SECOND, copied, copy, meanwhile, plan, world, world_with};

@@ -7,8 +7,9 @@ use std::time::Duration;
 use crate::config::{MirrorPlan, OnDestinationLost, OnHistoryChanged};
 use crate::loopback::faults::Op;
 use crate::loopback::{Fault, Scope, Times};
-use crate::shard::event::{Input, SaveError};
-use crate::shard::snapshot::Status;
+use crate::shard::event::Input;
+use crate::statefile::store::SaveError;
+use crate::status::Status;
 
 use super::nodes::{NODES, plan_to};
 use super::world::World;

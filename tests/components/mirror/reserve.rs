@@ -9,7 +9,8 @@ use crate::config::{MirrorPlan, OnDestinationLost};
 use crate::loopback::faults::Op;
 use crate::loopback::{Fault, Scope, Times};
 use crate::shard::event::Input;
-use crate::shard::snapshot::{FeedReport, Status};
+use crate::status::Status;
+use crate::status::report::FeedReport;
 
 use super::world::World;
 use super::{SECOND, copied, plan, world, world_with};

@@ -2,7 +2,7 @@
 
 use crate::config::{InitialOffset, MirrorPlan, OnDestinationLost, OnOffsetExpired, Partitions};
 use crate::loopback::{Fault, Scope, Times};
-use crate::shard::snapshot::Status;
+use crate::status::Status;
 
 use super::world::World;
 use super::{SECOND, copied, copy, meanwhile, plan, world, world_with};

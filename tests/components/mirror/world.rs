@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, OffsetMap};
-use crate::config::budget::SHARD_RESERVE;
+use crate::config::budget::{OVERSIZE_PERMIT_BYTES, SHARD_RESERVE};
 use crate::config::{ClusterPlan, MirrorPlan, TopicPlan};
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::session::{Credentials, Delivery, Session};
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo, Verify, build, record};
 use crate::loopback::core::{Core, Delivery as How, Effect, Inbound, Settings};
 use crate::loopback::frame::{Frame, RequestHead};
 use crate::loopback::log::Log;
-use crate::shard::event::{
-    ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket,
-};
-use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
+use crate::net::error::{ConnFailure, Place};
+use crate::shard::event::{FeedSpec, Input, Output};
+use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::FeedReport;
+use crate::statefile::store::SaveError;
 use crate::statefile::{FeedState, format};
+use crate::status::report::FeedReport;
 use crate::time::{Millis, Now, UnixMicros};
 use bytes::Bytes;
 

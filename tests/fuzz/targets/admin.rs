@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::admin::{AdminServer, DaemonFacts, StatusCache, start};
 use crate::config::{Config, Listen, SecretError, Secrets};
-use crate::shard::admin_command::AdminCommand;
-use crate::shard::mailbox::{Inbox, mailbox};
+use crate::os::mailbox::{Inbox, mailbox};
+use crate::status::admin_command::AdminCommand;
 
 /// No corpus contains this token, so no input can authenticate.
 const TOKEN: &str = "Zq7-hunter2-Zq7";

@@ -4,19 +4,19 @@
 //! confirmed LSN must be the end of one.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 
 use crate::batch::FeedId;
 use crate::config::{Config, Decoder, EnvelopePlan, Operations, RoutedPlan, TableSelection};
 use crate::control::saved::SavedRouted;
+use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::postgres_cdc::{
     Envelope, EnvelopeOptions, Item, Position, Spill, Stream, StreamSettings,
 };
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
 use crate::pg_wire::{Notice, ServerError};
-use crate::shard::admin_command::Abandon;
-use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::shard::event::Input;
+use crate::status::admin_command::Abandon;
 
 use super::pipeline::{Driver, Nothing};
 use super::{Choices, catalog};

@@ -6,20 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::batch::{FeedId, SourceKey};
+use crate::config::budget::OVERSIZE_PERMIT_BYTES;
 use crate::config::{Config, MirrorPlan, Partitions, SecretError, Secrets};
 use crate::control::paths::PathControllers;
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::command::{Node, PartitionInfo, Polled, TopicInfo};
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo, Verify, record as record_of};
+use crate::ingest::pg_io::{PgCommand, PgConnId};
 use crate::ingest::postgres_cdc::Spill;
-use crate::shard::event::{
-    ConnFailure, ConnId, Failure, FeedSpec, Input, Output, PgCommand, PgConnId, Place, SaveError,
-    Ticket,
-};
-use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
+use crate::net::error::{ConnFailure, Place};
+use crate::shard::event::{FeedSpec, Input, Output};
+use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
+use crate::statefile::store::SaveError;
 use crate::statefile::{StateFile, format};
 use crate::time::{Millis, Now, UnixMicros};
 use bytes::Bytes;

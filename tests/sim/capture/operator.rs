@@ -1,10 +1,10 @@
 //! The simulated operator of captures, who restarts them, accepts gaps and abandons stuck batches.
 
 use crate::pg_wire::Lsn;
-use crate::shard::admin_command::Abandon;
 use crate::shard::event::Input;
-use crate::shard::snapshot::RoutedReport;
 use crate::status::Status;
+use crate::status::admin_command::Abandon;
+use crate::status::report::RoutedReport;
 
 use crate::sim::control::tell;
 use crate::sim::daemon::{Daemon, Shard};

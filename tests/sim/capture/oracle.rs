@@ -7,8 +7,8 @@ use crate::ingest::postgres_cdc::ids::cdc_id;
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
 use crate::loopback::Crash;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::RoutedReport;
 use crate::statefile::CaptureState;
+use crate::status::report::RoutedReport;
 
 use super::policy::{Place, Policy};
 use crate::sim::exactly_once;

@@ -1,6 +1,6 @@
 //! Breaks each rule of the judge in turn, and requires that a story or a seed fails in each engine.
 
-use crate::sabotage::{self, Sabotage, choose};
+use crate::sabotage::{self, Sabotage};
 
 use crate::sim::histories::directed::STORIES;
 use crate::sim::histories::engine::Engine;

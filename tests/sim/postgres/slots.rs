@@ -1,12 +1,12 @@
 //! Slots and publications, and the queries about them.
 
+use crate::ingest::pg_io::PgEvent;
 use crate::ingest::postgres_cdc::setup::fixture::{
     Fake, Record, column_of, error, publication_record, published, rows, set, table_record,
 };
 use crate::ingest::postgres_cdc::setup::{QueryRequest, watch_sql};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
-use crate::shard::event::PgEvent;
 
 use super::sender::UNDONE;
 use super::{Due, FULL, Fate, Postgres, Publication, TABLES, VERSION};

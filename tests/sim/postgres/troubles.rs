@@ -1,10 +1,10 @@
 //! The faults of a simulated database server and its connections. Each function returns whether its
 //! fault had an effect, or which replication slot it affected.
 
+use crate::ingest::pg_io::{PgConnError, PgEvent};
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::Lsn;
-use crate::shard::event::{PgConnError, PgEvent};
 
 use super::{Due, Postgres, State, USER_TIMEOUT, fatal, frame};
 use crate::sim::agenda::{Agenda, Due as Agendum};

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::admin_client::{AdminClient, side_by_side};
 use crate::bench::procfs;
 use crate::bench::relay::direct_access::DirectAccess;
 use crate::bench::relay::real::ClusterClient;
+use crate::iggy_client::admin::{AdminClient, side_by_side};
+use crate::iggy_client::link::refusal;
 use crate::iggy_wire::{Reply, Request, ServerError};
-use crate::shard::driver::link::refusal;
 
 /// Why the CPU time of a server is not known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

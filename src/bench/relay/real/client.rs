@@ -12,12 +12,12 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 
 use super::Cluster;
-use crate::admin_client::{AdminClient, AdminError};
 use crate::bench::error::BenchError;
 use crate::bench::wait::ConditionWaiter;
-use crate::ingest::evidence::TopicScope;
+use crate::iggy_client::admin::{AdminClient, AdminError};
+use crate::iggy_client::link::SharedLink;
+use crate::ingest::iggy::evidence::TopicScope;
 use crate::ops::clusters::with_cluster;
-use crate::shard::driver::link::SharedLink;
 
 /// A caller waits while this many jobs have not been started.
 const MAX_QUEUED_JOBS: usize = 256;

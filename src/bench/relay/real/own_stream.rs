@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{ClusterClient, ClusterPair};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::bench::error::BenchError;
 use crate::cli::report;
 use crate::config::{Durability, TopicDefaults};
 use crate::fanout::ensure::topic_options;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::{Reply, Request, ServerError};
 
 /// A server creates at most this many partitions in one request.

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::client::{ClusterClient, Pending};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::bench::error::BenchError;
 use crate::bench::relay::direct_access::PartitionName;
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::{Relay, Request, SendTo};
 
 const MAX_SENDS_IN_FLIGHT: usize = 64;

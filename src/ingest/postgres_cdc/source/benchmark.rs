@@ -1,11 +1,9 @@
 //! The routing benchmark: the reader, encoder and producer of a shard, from the server's bytes to
 //! sealed sends, without sessions, clock or disk.
 
-use std::sync::Arc;
-
 use super::encoder::RowEncoder;
 use super::reader::{NonRowEvent, ReplicationReader, StreamReadError};
-use crate::config::{DeliveryPlan, RoutedPlan};
+use crate::config::RoutedPlan;
 use crate::fanout::Failure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::fanout::writer::BatchWriter;

@@ -42,7 +42,7 @@ use self::slot::SavedReplicationSlot;
 use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
-use super::setup::{self, RowMoves, Session, Step, Watch, failover, of_skipped_changes};
+use super::setup::{RowMoves, Session, Step, Watch, failover, of_skipped_changes};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName};
@@ -59,7 +59,7 @@ use crate::ingest::source::{
 };
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::statefile::CaptureState;
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::routed::Checkpoint;

@@ -8,7 +8,7 @@ use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions};
 use crate::ingest::postgres_cdc::{Position, SetupDone};
 use crate::ingest::source::BatchId;
 use crate::pg_wire::Lsn;
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::time::Millis;
 
 /// A batch that is sealed but not acked yet, with the WAL position at its end.

@@ -30,7 +30,7 @@ use crate::ingest::source::{Polled, SourceError};
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::replication::{copy_done, status_update};
 use crate::pg_wire::{Lsn, ServerError};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::status::reason;
 
 /// A row is *held* if its destination topic may not be used until an operator decides. Its batch is

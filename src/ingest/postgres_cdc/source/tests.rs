@@ -12,12 +12,11 @@ mod remarks;
 mod rolled_back;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::*;
-use crate::config::{self, Config, RoutedPlan, SecretError, Secrets};
+use crate::config::{Config, RoutedPlan, SecretError, Secrets};
 use crate::control::saved::SavedRouted;
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::postgres_cdc::setup::fixture::{self, Fake, rows};
@@ -26,14 +25,14 @@ use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::startup::ServerInfo;
-use crate::shard::admin_command::{Abandon, Answer};
 use crate::shard::event::{Input, Output};
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::RoutedReport;
 use crate::statefile::{StateFile, format};
+use crate::status::admin_command::{Abandon, Answer};
+use crate::status::report::RoutedReport;
 use crate::status::slot::SlotStatus;
 use crate::time::{Now, UnixMicros};
 

@@ -9,6 +9,7 @@ use crate::config::postgres::TargetSession;
 use crate::config::{
     CaptureSettings, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, TableSelection,
 };
+use crate::ingest::pg_io::{PgCommand, PgConnError};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
@@ -18,11 +19,10 @@ use crate::ingest::postgres_cdc::setup::{
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::settings::{SessionSettings, results};
 use crate::ingest::postgres_poll::{catalog, columns};
+use crate::net::pg::link::{PgLink, PgLinkError};
+use crate::net::resolve::Resolver;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::pg_wire::{Lsn, ServerError};
-use crate::shard::driver::pg::link::{PgLink, PgLinkError};
-use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::{PgCommand, PgConnError};
 use crate::statefile::CaptureState;
 use crate::statefile::guarded::GuardedTable;
 

@@ -7,14 +7,14 @@ use serde::Serialize;
 use super::inventory::{Inventory, SavedPositions, TopicLookup, by_topic};
 use super::selection::Selected;
 use super::{expanded, saved_of, validate};
-use crate::admin_client::{AdminClient, AdminError, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{
     Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
     TopicPlan,
 };
-use crate::control::provision::options::{Difference, differences, options_for};
-use crate::control::provision::preview::{Preview, Start};
+use crate::control::mirror::provision::options::{Difference, differences, options_for};
+use crate::control::mirror::provision::preview::{Preview, Start};
+use crate::iggy_client::admin::{AdminClient, AdminError, try_side_by_side};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::ops::clusters::MirrorClusters;

@@ -12,13 +12,14 @@ use std::time::Duration;
 use super::validate::GATEWAY_TLS_ADVICE;
 use crate::config::access::AccessPlan;
 use crate::config::{ClusterPlan, Config, same_address};
+use crate::iggy_client::cluster::nodes::address_of;
+use crate::iggy_client::event::CallError;
+use crate::iggy_client::link::Link;
 use crate::iggy_wire::{Reply, Request};
+use crate::net::error::ConnFailure;
+use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::finding::{Class, Finding};
-use crate::shard::cluster::nodes::address_of;
-use crate::shard::driver::link::Link;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::event::{CallError, ConnFailure};
+use crate::os::runtime::{IoDriver, Runtimes};
 use crate::status::bottleneck::LONG_PATH;
 
 /// The findings about a cluster that has accepted a login over a path with this round trip.

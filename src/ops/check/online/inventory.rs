@@ -14,24 +14,25 @@ use bytes::Bytes;
 use iggy_binary_protocol::WireIdentifier;
 
 use super::database::{self, Database};
-use crate::admin_client::{
+use crate::batch::{Fingerprint, SourceKey, TopicName};
+use crate::config::{ClusterPlan, Config, OnBadRecord, Partitions};
+use crate::control::mirror::provision::mark::{self, Origin};
+use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
     similar_topics, topic_suggestion, try_side_by_side,
 };
-use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{ClusterPlan, Config, OnBadRecord, Partitions};
-use crate::control::provision::mark::{self, Origin};
+use crate::iggy_client::cluster::nodes::address_of;
+use crate::iggy_client::event::{CallError, Failure};
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
-use crate::ingest::evidence::TopicScope;
-use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
+use crate::ingest::iggy::evidence::TopicScope;
+use crate::ingest::iggy::fingerprint::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::net::error::ConnFailure;
+use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::finding::Finding;
 use crate::ops::state::saved::SavedState;
-use crate::shard::cluster::nodes::address_of;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::{CaptureState, FeedState};
 

@@ -1,10 +1,10 @@
 //! Reports on the nodes of a cluster that has several: whether a majority answers, which nodes are
 //! silent or behind, and whether `addresses` lists them all.
 
-use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::config::ClusterPlan;
+use crate::iggy_client::admin::{AdminClient, ClusterAdmin};
+use crate::iggy_client::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::ops::finding::{Class, Finding};
-use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 
 /// The findings of the client's latest comparison of the nodes.
 pub(super) fn findings(client: &AdminClient, plan: &ClusterPlan) -> Vec<Finding> {

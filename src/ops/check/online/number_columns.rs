@@ -6,11 +6,11 @@ use std::rc::Rc;
 use super::database::{Database, answer};
 use crate::config::RoutedPlan;
 use crate::config::rules::{DestinationTemplate, NameTemplate, TemplatePiece};
+use crate::ingest::pg_io::PgCommand;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::net::pg::link::PgLink;
+use crate::net::resolve::Resolver;
 use crate::pg_wire::query::quote_literal;
-use crate::shard::driver::pg::link::PgLink;
-use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::PgCommand;
 use crate::status::numeric_names::{DANGER, EXPECTED, prefix_advice};
 use crate::status::reason::NUMERIC_NAME;
 

@@ -8,7 +8,7 @@ use crate::batch::TopicName;
 use crate::config::{
     AdmissionMode, Config, DeliveryPlan, MirrorPlan, OnBadRecord, OnMissingUpstream, Partitions,
 };
-use crate::control::provision::options::{Difference, differences};
+use crate::control::mirror::provision::options::{Difference, differences};
 use crate::iggy_wire::grants::Right;
 use crate::ops::finding::{Class, Finding};
 

@@ -12,11 +12,11 @@ use crate::config::{
 };
 use crate::fanout::ensure::{durability_problem, topic_options_with};
 use crate::iggy_wire::TopicInfo;
+use crate::ingest::pg_io::{PgConnError, TlsFault};
 use crate::ingest::postgres::finding::{Finding as Found, Level};
 use crate::ingest::postgres::service::ManagedService;
 use crate::ops::check::snapshot_order;
 use crate::ops::finding::{Class, Finding};
-use crate::shard::event::{PgConnError, TlsFault};
 
 /// All findings about one source. `running`: a daemon moves its position during the check.
 /// `used` has the destinations that only its saved state names.

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::inventory::marks;
 use super::selection::matching;
-use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side};
 use crate::batch::TopicName;
 use crate::config::selection::{NamePattern, TopicPattern};
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::discovery::is_same_cluster;
-use crate::control::provision::mark::Origin;
+use crate::control::mirror::discovery::is_same_cluster;
+use crate::control::mirror::provision::mark::Origin;
+use crate::iggy_client::admin::{AdminClient, ClusterAdmin, side_by_side};
+use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
 use crate::ops::topics;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::status::advice::toml_text;
 
 /// A topic that the destination cluster has or will get, apart from this source's copies.
@@ -67,7 +67,7 @@ pub(super) async fn find(
         let mut related = origins.iter().filter_map(|origin| by_origin.get(origin)).flatten();
         Some(SecondCopy { topic, origins, other: &related.find(is_shorter)?.name })
     });
-    warning(config, source, &second.collect::<Vec<_>>(), discovered)
+    warning(source, &second.collect::<Vec<_>>(), discovered)
 }
 
 /// The marked topics of the destination cluster, which another daemon may be writing.
@@ -92,7 +92,7 @@ async fn planned_copies(
     source: &MirrorPlan,
 ) -> Option<Vec<OtherCopy>> {
     let resolver = Resolver::new(ResolverThread::for_clusters(&config.clusters).ok()?).ok()?;
-    let clusters = MirrorClusters::new(config, other, &resolver);
+    let clusters = MirrorClusters::new(other, &resolver);
     let found = topics::discover(config, other, &clusters).await;
     let topics = found.map(|found| found.plan.topics).unwrap_or_default();
     let copies = side_by_side(topics, async |topic| {
@@ -107,7 +107,6 @@ async fn planned_copies(
 }
 
 fn warning(
-    config: &Config,
     source: &MirrorPlan,
     second: &[SecondCopy<'_>],
     discovered: &[&TopicPlan],

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::second_copies;
-use crate::admin_client::{
-    AdminClient, AdminError, AdminErrorCause, ClusterAdmin, or_refusal, try_side_by_side,
-};
 use crate::batch::TopicName;
 use crate::config::selection::TopicPattern;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::provision::mark::Origin;
+use crate::control::mirror::provision::mark::Origin;
+use crate::iggy_client::admin::{
+    AdminClient, AdminError, AdminErrorCause, ClusterAdmin, or_refusal, try_side_by_side,
+};
 use crate::iggy_wire::{Reply, Request};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};

@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use super::database::Database;
 use crate::config::{CaptureSettings, Decoder, RoutedPlan, TableName};
+use crate::ingest::pg_io::PgCommand;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::snapshot::catalog;
+use crate::net::pg::link::PgLink;
+use crate::net::resolve::Resolver;
 use crate::pg_wire::query::Rows;
-use crate::shard::driver::pg::link::PgLink;
-use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::PgCommand;
 
 /// Adds to the findings of a database that has answered, if `source` has an initial snapshot.
 pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: Rc<Resolver>) {

@@ -10,14 +10,14 @@ use crate::config::{
     Config, DeliveryPlan, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
-use crate::control::provision::mark::{self, Origin};
-use crate::control::provision::options::options_for;
+use crate::control::mirror::provision::mark::{self, Origin};
+use crate::control::mirror::provision::options::options_for;
 use crate::iggy_wire::error::READ_ONLY_REASON;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::net::error::ConnFailure;
 use crate::ops::finding::{Class, Finding};
-use crate::shard::event::ConnFailure;
 use crate::shard::mirror::stop::{destination_lost_reason, divergence_reason};
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, StopCause};

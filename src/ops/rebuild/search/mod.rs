@@ -26,11 +26,11 @@ use self::matching::{Matcher, Place};
 pub use self::refusal::Refusal;
 use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
+use crate::config::budget::OVERSIZE_PERMIT_BYTES;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
-use crate::ingest::history::{end_of_last_poll, fingerprint};
-use crate::ingest::holes::LastBelow;
-use crate::shard::event::Failure;
-use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
+use crate::ingest::iggy::fingerprint::{end_of_last_poll, fingerprint};
+use crate::ingest::iggy::holes::LastBelow;
 
 /// The number of destination messages to search for upstream.
 pub const TAIL_MESSAGES: u64 = 16;

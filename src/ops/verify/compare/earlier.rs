@@ -8,10 +8,10 @@
 use super::super::difference::{DifferingField, MessageDifference};
 use super::super::spans::OffsetSpan;
 use super::logs::{CheckedReply, ComparedLogs, LogReader};
-use crate::admin_client::AdminError;
 use crate::batch::{Fingerprint, Repeat};
+use crate::iggy_client::admin::AdminError;
 use crate::iggy_wire::{MessageView, PollFrom};
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::statefile::FeedState;
 
 /// The first and the last message that the destination holds before the copy, with their offsets.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::admin_client::{AdminError, PartitionClient};
+use crate::iggy_client::admin::{AdminError, PartitionClient};
 use crate::iggy_wire::{MessageView, PollFrom, Polled, Record, Verify};
-use crate::ingest::history::end_of_last_poll;
+use crate::ingest::iggy::fingerprint::end_of_last_poll;
 
 /// How often a poll is made whose reply is damaged.
 const TRIES: u32 = 3;

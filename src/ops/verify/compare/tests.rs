@@ -9,11 +9,11 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::admin_client::testing::run_until_stalled;
 use crate::batch::{Gap, OffsetMap, TopicName};
+use crate::iggy_client::admin::testing::run_until_stalled;
+use crate::iggy_client::event::{CallError, Failure};
 use crate::iggy_wire::record::{Message, build_record};
 use crate::iggy_wire::{Polled, Verify};
-use crate::shard::event::{CallError, Failure};
 use crate::statefile::LastMessage;
 
 /// Seven messages that each have a record of their own.

@@ -16,7 +16,7 @@ use std::ops::Range;
 use super::dead_letter::{DeadLetterProgress, DeadLetterWriter};
 use crate::config::OnBadRecord;
 use crate::shard::event::Output;
-use crate::shard::mailbox::ShardMessage;
+use crate::shard::message::ShardMessage;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::destination::Destination;
 use crate::shard::mirror::parts::{FeedConfig, FeedTransition, Flow, MirrorFeedComponents, fail};

@@ -3,10 +3,10 @@
 //! [`SAMPLES_PER_DIAGNOSIS`] of them.
 
 use std::collections::HashMap;
-use std::ops::AddAssign;
 use std::time::Duration;
 
-use crate::shard::event::ConnId;
+use crate::iggy_client::event::ConnId;
+use crate::net::counters::TcpCounters;
 use crate::status::bottleneck::{Bottleneck, LONG_PATH};
 
 /// The number of status reports whose samples make up one diagnosis.
@@ -19,53 +19,6 @@ const MIN_PACKETS_TO_BLAME_LOSS: u64 = 3;
 const TCP_BUSY_MIN_MICROS: u64 = 2_000_000;
 /// A shard that uses at least this fraction of a CPU counts as saturated.
 const SATURATED_CPU_FRACTION: f64 = 0.85;
-
-/// What the kernel has counted on TCP sockets.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TcpCounters {
-    /// The minimum round-trip time of a socket. Of several sockets, the largest such time is kept.
-    pub round_trip: Duration,
-    pub retransmitted_packets: u64,
-    pub out_of_order_packets: u64,
-    /// The microseconds during which the socket had sent bytes that TCP had not yet acknowledged.
-    /// The next two fields count for how much of that time the peer's receive window or our send
-    /// buffer was full.
-    pub sending_micros: u64,
-    pub peer_window_full_micros: u64,
-    pub send_buffer_full_micros: u64,
-    /// Whether most of the send buffer holds bytes that are in flight. The kernel counts the buffer
-    /// as full only if a writer blocks on it, which ours does not on a long path.
-    pub is_send_buffer_in_flight: bool,
-}
-
-impl TcpCounters {
-    pub fn since(self, earlier: TcpCounters) -> TcpCounters {
-        let growth = |count: fn(TcpCounters) -> u64| count(self).saturating_sub(count(earlier));
-        TcpCounters {
-            round_trip: self.round_trip,
-            retransmitted_packets: growth(|it| it.retransmitted_packets),
-            out_of_order_packets: growth(|it| it.out_of_order_packets),
-            sending_micros: growth(|it| it.sending_micros),
-            peer_window_full_micros: growth(|it| it.peer_window_full_micros),
-            send_buffer_full_micros: match self.is_send_buffer_in_flight {
-                true => growth(|it| it.sending_micros),
-                false => growth(|it| it.send_buffer_full_micros),
-            },
-            is_send_buffer_in_flight: false,
-        }
-    }
-}
-
-impl AddAssign for TcpCounters {
-    fn add_assign(&mut self, other: TcpCounters) {
-        self.round_trip = self.round_trip.max(other.round_trip);
-        self.retransmitted_packets += other.retransmitted_packets;
-        self.out_of_order_packets += other.out_of_order_packets;
-        self.sending_micros += other.sending_micros;
-        self.peer_window_full_micros += other.peer_window_full_micros;
-        self.send_buffer_full_micros += other.send_buffer_full_micros;
-    }
-}
 
 /// The CPU use and the TCP counters that the driver has measured since the previous status report.
 #[derive(Clone, Debug, Default)]

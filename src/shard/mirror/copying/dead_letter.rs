@@ -15,12 +15,12 @@ use twox_hash::XxHash3_128;
 
 use super::bad_record::{BadRecordCause, PendingSkip};
 use crate::batch::TopicName;
+use crate::iggy_client::cluster::send_choice::{NodeWalk, WriteKind};
+use crate::iggy_client::event::{ConnId, Failure};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::record::{Message, build_record, encode_header};
 use crate::iggy_wire::{MessageView, Relay, Reply, Request, SendTo, ServerError};
-use crate::ingest::iggy::RESERVE_LEAST;
-use crate::shard::cluster::send_choice::{NodeWalk, WriteKind};
-use crate::shard::event::{ConnId, Failure};
+use crate::ingest::iggy::reader::RESERVE_LEAST;
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Reach, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;

@@ -9,8 +9,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
 use super::send;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{PollFrom, Reply};
-use crate::shard::event::Failure;
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, RESUME_RECHECK_DELAY, fail,
 };

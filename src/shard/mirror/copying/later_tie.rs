@@ -11,7 +11,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use crate::batch::Fingerprint;
-use crate::ingest::log_identity::KnownLog;
+use crate::ingest::iggy::log_identity::KnownLog;
 use crate::sabotage::Sabotage;
 use crate::shard::mirror::buffers::FeedBuffers;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;

@@ -4,9 +4,9 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use crate::batch::Fingerprint;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{PollFrom, Polled, Verify};
-use crate::ingest::log_identity::{Ending, KnownLog, Probe, ShownLog, ShownMessage, Verdict};
-use crate::shard::event::Failure;
+use crate::ingest::iggy::log_identity::{Ending, KnownLog, Probe, ShownLog, ShownMessage, Verdict};
 use crate::shard::mirror::buffers::MAX_QUERY_REPLY_BYTES;
 use crate::shard::mirror::history::{known_message, shown_log};
 use crate::shard::mirror::parts::{

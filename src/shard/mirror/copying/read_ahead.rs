@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
+use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::{PollFrom, Reply, Run, ServerError};
-use crate::ingest::iggy::{DroppedReply, ReadAheadReply, Reader};
+use crate::ingest::iggy::reader::{DroppedReply, ReadAheadReply, Reader};
 use crate::pacing::{MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, READ_AHEAD_POLL_BYTES};
-use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::mirror::buffers::FeedBuffers;
 use crate::shard::mirror::parts::{MirrorFeedComponents, PartitionQuery};
 use crate::shard::pipeline::conns::{ConnOptions, UPSTREAM_CONNECTIONS};

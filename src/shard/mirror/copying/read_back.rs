@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use crate::config::budget::SHARD_RESERVE;
 use crate::fanout::verdict::{Circumstances, Evidence, is_counted, judge};
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, TopicInfo, Verify};
-use crate::ingest::history::end_of_empty_reply;
-use crate::shard::event::Failure;
+use crate::ingest::iggy::fingerprint::end_of_empty_reply;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::destination::Destination;
 use crate::shard::mirror::parts::{

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
+use crate::iggy_client::event::ConnId;
 use crate::pacing::POLLS_PER_CONNECTION;
-use crate::shard::event::{ConnId, Output};
+use crate::shard::event::Output;
 use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
@@ -193,7 +194,7 @@ mod tests {
 
     use super::*;
     use crate::config::{ClusterPlan, Credentials, Settle};
-    use crate::shard::event::Place;
+    use crate::net::error::Place;
     use crate::shard::pipeline::conns::Side;
 
     const SECOND: Duration = Duration::from_secs(1);

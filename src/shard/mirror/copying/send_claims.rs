@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::FeedId;
-use crate::shard::event::ConnId;
+use crate::iggy_client::event::ConnId;
 use crate::time::Millis;
 
 /// How long a claim lasts after the feed's latest send.

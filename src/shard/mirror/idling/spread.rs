@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use super::watch::IdleFeedView;
-use crate::shard::event::{ConnId, Output, Wake};
+use crate::iggy_client::event::ConnId;
+use crate::shard::event::{Output, Wake};
 use crate::shard::pipeline::conns::{ConnOptions, Conns, Side};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;

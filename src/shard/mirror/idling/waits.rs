@@ -21,11 +21,12 @@ use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::FEED_SHARE;
+use crate::iggy_client::event::{ConnId, Failure};
+use crate::iggy_client::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit, Waited};
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::v010::request::MOST_TARGETS;
-use crate::shard::event::{ConnId, Failure, Output, Wake};
+use crate::shard::event::{Output, Wake};
 use crate::shard::pipeline::conns::{Conns, Side};
-use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit, Waited};
 use crate::time::Millis;
 
 /// The most long polls on one connection. By default a server admits 64 concurrent reads of a

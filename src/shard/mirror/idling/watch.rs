@@ -1,7 +1,7 @@
 //! Lets the idle feeds of a shard sleep, and wakes them when their partitions have new messages.
 //!
 //! Where the server supports long polls, the idle partitions of a topic share one
-//! ([`IdleLongPolls`]). Otherwise a [`watcher`](crate::ingest::watcher) reports which topics have
+//! ([`IdleLongPolls`]). Otherwise a [`watcher`](crate::ingest::iggy::watcher) reports which topics have
 //! changed. That is only a hint, so one feed of each idle topic still polls now and then
 //! ([`topic_proof`](super::topic_proof)).
 
@@ -16,10 +16,12 @@ use super::topic_proof::TopicProof;
 use super::waits::IdleLongPolls;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::IdlePace;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{Reply, Request};
-use crate::ingest::watcher::TopicChange;
-use crate::shard::event::{Failure, Output, Place, Wake};
-use crate::shard::mailbox::ShardMessage;
+use crate::ingest::iggy::watcher::TopicChange;
+use crate::net::error::Place;
+use crate::shard::event::{Output, Wake};
+use crate::shard::message::ShardMessage;
 use crate::shard::mirror::copying::poll::has_read_enough;
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::pipeline::budget::Budget;

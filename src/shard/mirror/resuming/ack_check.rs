@@ -13,7 +13,7 @@ use std::ops::ControlFlow::Continue;
 use crate::fanout::ensure::durability_problem;
 use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
-use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::iggy::fingerprint::{end_of_empty_reply, fingerprint};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::parts::{Flow, PartitionQuery, records_of, report_and_recheck};

@@ -14,8 +14,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::{end_of_empty_reply, fingerprint};
-use crate::ingest::log_identity::{KnownLog, Probe, ShownLog, Verdict};
+use crate::ingest::iggy::fingerprint::{end_of_empty_reply, fingerprint};
+use crate::ingest::iggy::log_identity::{KnownLog, Probe, ShownLog, Verdict};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::history::{UpstreamHistory, shown_log};
 use crate::shard::mirror::parts::{

@@ -16,7 +16,7 @@ use super::ack_check::AckCheck;
 use super::purge::PurgeDetector;
 use crate::fanout::verdict::is_counted;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
-use crate::ingest::holes::LastBelow;
+use crate::ingest::iggy::holes::LastBelow;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::history::NewCopyCause;

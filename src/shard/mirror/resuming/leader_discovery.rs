@@ -15,10 +15,11 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
+use crate::iggy_client::cluster::nodes::{Heard, Nodes};
+use crate::iggy_client::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
+use crate::iggy_client::event::{ConnId, Failure};
 use crate::iggy_wire::{Node, Reply, Request};
-use crate::shard::cluster::nodes::{Heard, Nodes};
-use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
-use crate::shard::event::{ConnId, Failure, Place};
+use crate::net::error::Place;
 use crate::shard::mirror::buffers::MAX_PARALLEL_NODE_QUERIES;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::leader::DestinationLeader;

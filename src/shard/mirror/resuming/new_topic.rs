@@ -5,9 +5,9 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use crate::iggy_client::cluster::survey::COMMIT_DELAY;
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{Reply, ServerError};
-use crate::shard::cluster::survey::COMMIT_DELAY;
-use crate::shard::event::Failure;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::parts::{FeedTransition, Flow};
 use crate::time::Millis;

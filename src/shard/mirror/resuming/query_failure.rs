@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::ServerError;
-use crate::shard::event::Failure;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, describe_failure, is_upstream, retry_later,

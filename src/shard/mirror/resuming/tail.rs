@@ -13,8 +13,8 @@ use std::ops::ControlFlow::Continue;
 
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
-use crate::ingest::holes::{LastBelow, is_first_after_crash};
+use crate::ingest::iggy::fingerprint::{end_of_empty_reply, end_of_last_poll};
+use crate::ingest::iggy::holes::{LastBelow, is_first_after_crash};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::parts::{Flow, PartitionQuery, records_of, retry_later};
 use crate::shard::pipeline::waiter::RequestPurpose;

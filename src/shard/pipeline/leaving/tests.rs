@@ -3,10 +3,12 @@
 use super::*;
 use crate::config::{Config, SystemSecrets};
 use crate::control::saved::routed_start;
-use crate::shard::event::{ConnFailure, Input, Output, SaveError};
+use crate::net::error::ConnFailure;
+use crate::shard::event::{Input, Output};
 use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::StateFiles;
+use crate::statefile::store::SaveError;
 use crate::time::Now;
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -48,7 +48,7 @@ fn never_more_is_given_up_than_was_asked() {
     let (first, last) = (commits[0], commits[49] + 0x20);
     for through in [first, first + 0x20, commits[48] + 0x20] {
         let answer = world.abandon(0, Some(through)).expect("an answer");
-        let Err(crate::shard::admin_command::Refused::Conflict(why)) = answer else {
+        let Err(crate::status::admin_command::Refused::Conflict(why)) = answer else {
             panic!("{answer:?}")
         };
         assert!(why.contains(&Lsn(last).to_string()), "{why}");
@@ -96,7 +96,10 @@ fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
     assert_eq!(world.abandon(0, None), None, "its end is not read yet");
     world.lose(0);
     let answer = world.answers.pop().expect("an answer");
-    assert!(matches!(answer, Err(crate::shard::admin_command::Refused::Conflict(_))), "{answer:?}");
+    assert!(
+        matches!(answer, Err(crate::status::admin_command::Refused::Conflict(_))),
+        "{answer:?}"
+    );
     world.pass(60_000);
     assert_eq!(
         world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,

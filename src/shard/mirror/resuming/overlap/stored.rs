@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::batch::Fingerprint;
 use crate::iggy_wire::Record;
-use crate::ingest::history::fingerprint;
+use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::shard::mirror::resuming::compare::MESSAGE_OVERHEAD_BYTES;
 use crate::statefile::LastMessage;
 use crate::time::UnixMicros;

@@ -1,0 +1,61 @@
+//! Reads and writes `<state_dir>/<source>.topics`, which lists the topics that a cutover has paused
+//! or taken out of a mirror, and describes those topics for status.
+//!
+//! Only commands write the file. The daemon reads it when it starts the source, and at every
+//! `pause` and `resume`. A shared source has the list in its header instead.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::control_file;
+use crate::batch::{SourceKey, TopicName};
+use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::status::report::SourceFinding;
+use crate::status::{condition, reason};
+use crate::time::Now;
+
+fn path(dir: &Path, source: &str) -> PathBuf {
+    dir.join(format!("{source}.topics"))
+}
+
+/// An error names the file. The caller must not take it for an empty list.
+pub(crate) fn read(dir: &Path, source: &str) -> Result<HeldTopics, String> {
+    let file = path(dir, source);
+    let held = match fs::read(&file) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HeldTopics::default()),
+        Err(error) => Err(error.to_string()),
+    };
+    held.map_err(|why| {
+        format!("{}, the list of topics that were cut over, cannot be read: {why}", file.display())
+    })
+}
+
+/// Replaces the file durably, or removes it if the list is empty.
+pub(crate) fn write(dir: &Path, source: &str, held: &HeldTopics) -> io::Result<()> {
+    let file = path(dir, source);
+    if !held.is_empty() {
+        return control_file::replace_durably(&file, &serde_json::to_vec(held)?);
+    }
+    match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+    }
+}
+
+pub(in crate::control) fn findings(
+    source: &SourceKey,
+    held: &HeldTopics,
+    now: Now,
+) -> Vec<SourceFinding> {
+    let finding = |(topic, hold): (&TopicName, &TopicHold)| {
+        let (reason, detail) = match hold {
+            TopicHold::CuttingOver => (reason::CUTTING_OVER, String::new()),
+            TopicHold::CutOver => (reason::TOPIC_CUT_OVER, format!("{topic} is no longer copied")),
+        };
+        let condition = condition(reason, detail, now);
+        SourceFinding { source: source.clone(), topic: Some(topic.clone()), condition }
+    };
+    held.0.iter().map(finding).collect()
+}

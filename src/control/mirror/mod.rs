@@ -1,0 +1,18 @@
+//! What the control thread does for a mirror, apart from moving its messages.
+//!
+//! [`discovery`] and [`provision`] find and create topics, [`offsets`] and [`readiness`] prepare
+//! the destination for clients, and [`backlog`] measures the lag.
+
+pub(crate) mod backlog;
+pub(crate) mod bandwidth;
+pub(crate) mod control_file;
+pub(crate) mod cut_over;
+pub(crate) mod discovery;
+pub(crate) mod feeds;
+pub(crate) mod hedged_link;
+pub(crate) mod held_topics;
+pub(crate) mod offsets;
+pub(crate) mod partition_search;
+pub(crate) mod provision;
+pub(crate) mod readiness;
+pub(crate) mod topic_watch;

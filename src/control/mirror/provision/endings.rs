@@ -1,0 +1,233 @@
+//! Keeps the [accounts](super::account) of a source's topics current, and reports their losses.
+//!
+//! Rounds supply the lookups. While a pause or the destination holds the rounds up, a *sweep*
+//! repeats the upstream lookup of each topic that has an uncopied log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::account::{Account, BacklogStart, EndedBacklog, LossCause};
+use super::topic::{ProvisionStep, ProvisionedTopic};
+use super::{Provisioner, Side};
+use crate::config::TopicPlan;
+use crate::iggy_wire::TopicInfo;
+use crate::ingest::iggy::log_identity::Observer;
+use crate::statefile::FeedState;
+use crate::status::losses::Loss;
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The pause between two sweeps, and what each topic of a sweep adds to it.
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_MILLIS_PER_TOPIC: u64 = 10;
+
+/// A feed that reports its first position this soon after an ending may have copied the ended log.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// An ended backlog that a rename or a feed's report may still show to be no loss.
+struct PendingLoss {
+    name: TopicPlan,
+    backlog: EndedBacklog,
+    found_at: Now,
+    /// The partitions whose feeds may have had a position that they had not reported yet.
+    unreported: BTreeSet<u32>,
+    awaits_listing: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Endings {
+    pending: Vec<PendingLoss>,
+    /// The topics that the current sweep has yet to look up.
+    sweep: Vec<TopicPlan>,
+    next_sweep_at: Millis,
+}
+
+impl Endings {
+    /// Records that a listing which began at this time has been searched for renames.
+    pub fn handle_listed(&mut self, began_at: UnixMicros) {
+        for loss in &mut self.pending {
+            loss.awaits_listing &= began_at < loss.found_at.wall;
+        }
+    }
+
+    /// When a loss stops waiting for the reports of feeds.
+    pub fn next_due(&self, now: Millis) -> Millis {
+        let times = self.pending.iter().map(|loss| loss.found_at.mono + REPORT_DELAY);
+        times.filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
+    }
+
+    /// Records that the feed of a partition has reported its first position. The feed reports the
+    /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
+    /// of more messages than the feed has `seen`, because the feed began after that purge.
+    pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
+        for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
+            let is_purged = loss.backlog.cause == LossCause::Purged;
+            let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
+            if loss.unreported.remove(&partition) && !(is_purged && is_unseen) {
+                loss.backlog.counts.remove(&partition);
+            }
+        }
+    }
+}
+
+impl Provisioner {
+    /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
+    /// be older than an earlier one, which would look like a purge.
+    pub(super) fn update_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        if self.deleted.contains(name) || !self.is_conclusive(now, name, info) {
+            return;
+        }
+        self.close_account(now, name, info);
+        let Some((topic, info)) = self.topics.get_mut(name).zip(info) else { return };
+        let deleted_created_at = self.deleted.predecessor(name);
+        let from = match deleted_created_at {
+            Some(created_at) if created_at == info.created_at => BacklogStart::End,
+            Some(_) => BacklogStart::FirstMessage,
+            None => BacklogStart::Configured,
+        };
+        if deleted_created_at.is_none() {
+            topic.positioned.iter().for_each(|partition| topic.account.hand_over(*partition));
+        }
+        let rows = info.partitions.iter();
+        let rows =
+            rows.filter(|row| deleted_created_at.is_some() || !topic.positioned.contains(&row.id));
+        topic.account.update(info.created_at, rows, from);
+    }
+
+    /// Whether the endings that a lookup shows can be believed.
+    fn is_conclusive(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) -> bool {
+        let Some(topic) = self.topics.get_mut(name) else { return false };
+        let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
+        // Discovery decides when its topics count as deleted.
+        (info.is_some() || !topic.is_discovered) && topic.account.believes(info, &by, now.mono)
+    }
+
+    /// Closes the account of each log that `info` no longer shows.
+    pub(super) fn close_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        // A cutover reports what it leaves behind, and a skipped copy is not to be copied.
+        if topic.is_held || self.is_cut_over || self.rounds.is_skipped(name) {
+            topic.account = Account::default();
+        }
+        // In a group, etcd has a feed's position before the feed sends anything.
+        let awaits_feeds = info.is_some() && self.rounds.sharing.is_none();
+        let has_own_feeds = self.deleted.predecessor(name).is_none();
+        for mut backlog in topic.account.close(info) {
+            // Only a purge can have put a feed into another log without its noticing.
+            if has_own_feeds && backlog.cause != LossCause::Purged {
+                backlog.counts.retain(|partition, _| !topic.positioned.contains(partition));
+            }
+            let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
+            self.endings.pending.push(PendingLoss {
+                name: name.clone(),
+                found_at: now,
+                unreported: unreported.copied().collect(),
+                awaits_listing: backlog.cause == LossCause::Replaced && self.discovery.is_some(),
+                backlog,
+            });
+        }
+        self.rounds.records.save_account(topic, false);
+    }
+
+    /// Takes a position that some member of the group has saved in etcd.
+    pub(super) fn handle_shared_entry(&mut self, name: &TopicPlan, entry: &FeedState) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        let is_first = topic.positioned.insert(entry.partition);
+        let is_dormant = self.deleted.has_dormant_feeds(name);
+        if !is_dormant && topic.account.exceeds(entry.partition, entry.position) {
+            topic.request_own_lookup(topic.round_at);
+        } else if is_first || entry.upstream_created_at == topic.account.topic_created_at() {
+            topic.account.hand_over(entry.partition);
+        }
+        topic.bearers.insert(entry.upstream_created_at);
+        topic.bearers.set_position(entry.upstream_created_at, entry.partition, entry.position);
+        self.find_renames(name);
+    }
+
+    /// Returns the losses that have become certain in logs whose copy had not begun.
+    pub(crate) fn take_losses(&mut self, now: Now) -> Vec<Loss> {
+        self.endings.pending.retain(|PendingLoss { name, backlog, .. }| {
+            let is_renamed =
+                |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.topic_created_at);
+            !(backlog.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed))
+        });
+        let is_due = |loss: &mut PendingLoss| {
+            let is_reported =
+                loss.unreported.is_empty() || now.mono >= loss.found_at.mono + REPORT_DELAY;
+            is_reported && !loss.awaits_listing
+        };
+        let due: Vec<_> = self.endings.pending.extract_if(.., is_due).collect();
+        due.into_iter().flat_map(|loss| self.divide_by_names(loss, now.wall)).collect()
+    }
+
+    /// The losses of one ending. A former name of the topic has copied a part of each log, which is
+    /// no loss, and gets the report of the backlog that was known under it.
+    fn divide_by_names(&self, pending: PendingLoss, now: UnixMicros) -> Vec<Loss> {
+        let PendingLoss { name, backlog, .. } = pending;
+        let mut counts = BTreeMap::<&TopicPlan, u64>::new();
+        for (partition, count) in &backlog.counts {
+            let mut count = *count;
+            let former = backlog.ends.get(partition).and_then(|end| {
+                let others = self.topics.values().filter(|topic| topic.name != name);
+                let backlogs = others.filter_map(|topic| {
+                    let known =
+                        topic.bearers.backlog_at_rename(backlog.topic_created_at, *partition);
+                    Some((&topic.name, known.filter(|it| it.start <= *end)?, *end))
+                });
+                backlogs.max_by_key(|(_, known, _)| known.start)
+            });
+            if let Some((former_name, known, end)) = former {
+                count = count.min(end - known.start);
+                let share = count.min(known.end - known.start);
+                *counts.entry(former_name).or_default() += share;
+                count -= share;
+            }
+            let own = counts.entry(&name).or_default();
+            *own = own.saturating_add(count);
+        }
+        let shared_id = self.rounds.sharing.as_ref().map(|_| backlog.shared_id(&name));
+        let losses = counts.into_iter().filter(|(_, count)| *count > 0);
+        losses
+            .map(|(subject, count)| Loss { shared_id, ..backlog.loss(&name, subject, count, now) })
+            .collect()
+    }
+
+    /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.
+    pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
+        let is_held_up =
+            self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
+        if !is_held_up || self.is_cut_over || self.in_flight.is_full() {
+            return Err(Millis::NEVER);
+        }
+        let retry_at = self.rounds.link(Side::Upstream).retry_at;
+        if now < retry_at {
+            return Err(retry_at);
+        }
+        if self.endings.sweep.is_empty() && now >= self.endings.next_sweep_at {
+            let due = self.topics.values().filter(|topic| self.needs_sweep(now, topic));
+            self.endings.sweep = due.map(|topic| topic.name.clone()).collect();
+            let extra = SWEEP_MILLIS_PER_TOPIC * self.endings.sweep.len() as u64;
+            self.endings.next_sweep_at = now + SWEEP_INTERVAL + Duration::from_millis(extra);
+        }
+        while let Some(name) = self.endings.sweep.pop() {
+            if self.topics.get(&name).is_some_and(|topic| self.needs_sweep(now, topic)) {
+                self.topics
+                    .entry(name.clone())
+                    .and_modify(|it| it.step = ProvisionStep::FindUpstream);
+                return Ok(name);
+            }
+        }
+        Err(self.endings.next_sweep_at)
+    }
+
+    fn needs_sweep(&self, now: Millis, topic: &ProvisionedTopic) -> bool {
+        let listed_count = self.listed(&topic.name).map_or(0, |it| it.partitions as usize);
+        let has_uncopied_log = !topic.account.is_empty()
+            || (self.lists_now() && topic.positioned.len() < listed_count)
+            || self.deleted.predecessor(&topic.name).is_some();
+        let is_copied = !topic.is_held
+            && topic.step != ProvisionStep::Ended
+            && !self.rounds.is_skipped(&topic.name)
+            && !self.deleted.contains(&topic.name);
+        has_uncopied_log && is_copied && !self.in_flight.has(topic) && now >= topic.quiet_until
+    }
+}

@@ -1,0 +1,113 @@
+//! The daemon's task that repeats a [`Check`] for one mirror.
+//!
+//! Only a mirror that syncs offsets or permissions is treated as a standby, and reports its
+//! readiness. Any other mirror runs this task only to copy empty streams.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use super::{Check, Mode, Names};
+use crate::config::MirrorPlan;
+use crate::control::Control;
+use crate::control::mirror::provision::task::{MirrorTask, REPLY_GRACE};
+use crate::iggy_client::admin::{AdminClient, ClusterAdmin};
+use crate::status::readiness::{CutoverConcern, ReadinessStatus, RepeatedCheck, kind};
+
+/// The least pause after a check, in multiples of its duration. A check reads every user and lists
+/// every stream.
+const PAUSE_FACTOR: u32 = 9;
+
+/// What the task shares with the rest of the control thread.
+#[derive(Default)]
+pub(in crate::control) struct ReadinessWatch {
+    checked: RefCell<RepeatedCheck>,
+    /// The task has sessions to log out before the process ends.
+    pub needs_logout: Cell<bool>,
+}
+
+impl ReadinessWatch {
+    /// The whole report of a standby. `offsets` is the part of the offset sync, if there is one.
+    pub fn status(
+        &self,
+        plan: &MirrorPlan,
+        offsets: Option<RepeatedCheck>,
+    ) -> Option<ReadinessStatus> {
+        let own = Some(self.checked.borrow()).filter(|_| is_standby(plan))?;
+        let mut report = offsets.as_ref().map(RepeatedCheck::report).unwrap_or_default();
+        report.extend(own.report());
+        if offsets.is_none() {
+            let detail = "consumer groups are not compared: set sync_consumer_offsets = true";
+            report.warn(kind::OFFSETS_UNCHECKED, detail.to_owned());
+        }
+        Some(ReadinessStatus { checked_at: offsets.map_or(own.at, |it| it.at.min(own.at)), report })
+    }
+}
+
+fn is_standby(plan: &MirrorPlan) -> bool {
+    plan.sync_consumer_offsets.is_some() || plan.sync_permissions
+}
+
+/// Logs new entries of the report, apart from those that are normal or have a finding of their own.
+pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
+    let quiet =
+        [kind::STANDALONE_CONSUMERS, kind::GROUPS_BEHIND, kind::OFFSETS, kind::CHECK_FAILED];
+    for CutoverConcern { kind, detail, .. } in
+        new.into_iter().filter(|it| !quiet.contains(&it.kind))
+    {
+        tracing::warn!(source, kind, "before a cutover: {detail}");
+    }
+}
+
+/// Runs checks until the source is ending.
+pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
+    let plan = &*source.plan;
+    let watch = &source.readiness;
+    let up = AdminClient::new(&plan.from, &control.resolver);
+    let down = AdminClient::new(&plan.to, &control.resolver);
+    up.link().set_idle_ping(plan.idle_pace.ping());
+    down.link().set_idle_ping(plan.idle_pace.ping());
+    let is_allowed = || !source.is_paused() && !source.ending.is_set();
+    while !source.ending.is_set() {
+        let began = control.clock.now().mono;
+        if is_allowed() && (is_standby(plan) || source.has_empty_streams()) {
+            for cluster in [&up, &down] {
+                cluster.set_outage(control.clusters.missing_majority(cluster.key()));
+            }
+            let others = other_mirrors(&control, &source);
+            let names =
+                Names::new(&plan.topics, &plan.selection).without(&source.cut_over_topics());
+            let mode = Mode::Apply(&is_allowed);
+            let check = Check { plan, names: &names, others: &others, moving: None, mode };
+            let work = async {
+                if is_standby(plan) {
+                    let (report, is_complete) = check.run(&up, &down).await;
+                    let at = is_complete.then(|| control.clock.now().wall.0);
+                    log(&plan.key, watch.checked.borrow_mut().update(report, at));
+                } else {
+                    check.copy_streams(&up, &down).await;
+                }
+            };
+            // The check may open a session before it returns.
+            watch.needs_logout.set(true);
+            source.ending.within(REPLY_GRACE, work).await;
+            watch.needs_logout.set(up.needs_logout() || down.needs_logout());
+        }
+        let pause = control.clock.now().mono.since(began) * PAUSE_FACTOR;
+        source.ending.wait(pause.clamp(plan.discovery_interval, longest_pause(&source))).await;
+    }
+    down.close().await;
+    up.close().await;
+    watch.needs_logout.set(false);
+}
+
+/// A check that waited for a silent cluster must not delay the next one for long.
+fn longest_pause(source: &MirrorTask) -> std::time::Duration {
+    source.plan.max_retry_interval.max(source.plan.discovery_interval)
+}
+
+fn other_mirrors(control: &Control, source: &MirrorTask) -> Vec<Names> {
+    let mirrors = control.mirrors.borrow();
+    let others = mirrors.iter().filter(|it| it.plan.key != source.plan.key);
+    let others = others.filter(|it| it.plan.to.key == source.plan.to.key);
+    others.map(|it| Names::new(&it.plan.topics, &it.plan.selection)).collect()
+}
