@@ -1,0 +1,307 @@
+//! Applies the reply to a poll to the partition's position, according to the source's policies.
+
+use std::time::Duration;
+
+use super::{AnswerEffect, PolledPage, UpstreamSession};
+use crate::iggy_wire::{Polled, Verify};
+use crate::ingest::iggy::fingerprint::is_from_deleted_topic;
+use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
+use crate::ingest::iggy_routed::advice::{describe_hole, problem_in, report};
+use crate::ingest::iggy_routed::partition::{PollOutcome, PollReply};
+use crate::ingest::iggy_routed::policy::{apply_on_history_changed, apply_on_offset_expired};
+use crate::ingest::iggy_routed::position::{Basis, MirrorPosition, PartitionCursor};
+use crate::ingest::iggy_routed::schedule::ShownEnd;
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::source::SourceError;
+use crate::status::reason;
+use crate::time::Millis;
+
+/// The idle partitions take turns, one for each `poll_interval`, to prove that their logs have not
+/// been replaced. A round lasts at least this many intervals, and at most this time.
+const MIN_IDLE_INTERVALS: usize = 10;
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(5);
+
+/// A round of thousands of partitions lasts longer, so that it leaves room for the other polls.
+const MIN_IDLE_POLL_SPACING: Duration = Duration::from_micros(1500);
+
+impl UpstreamSession {
+    /// Records that a partition has had no message since its start time.
+    pub(super) fn await_start_time(
+        &mut self,
+        now: Millis,
+        (topic, id): (usize, u32),
+        asked_at: Millis,
+    ) {
+        let partition = self.partition(topic, id);
+        partition.end = Some((0, asked_at));
+        partition.short_since = None;
+        self.schedule_poll(now, topic, id, ShownEnd { new_records: 0, cursor: 0, end: u64::MAX });
+    }
+
+    pub(super) fn handle_polled(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &mut MirrorPosition,
+        (topic, id, asked_at): (usize, u32, Millis),
+        polled: &Polled,
+        connection: Option<u64>,
+    ) -> Result<AnswerEffect, SourceError> {
+        let place = self.place(topic);
+        let has_retention = self.topics[topic].has_retention;
+        let cursor = position.cursor(place, id);
+        let has_first_messages = cursor.next == 0 && polled.count > 0;
+        self.nodes.handle_reply(connection);
+        if self.waits_for_removal(cx, (topic, id), cursor, polled)
+            || self.waits_for_majority(cx, (topic, id), has_first_messages)
+        {
+            return Ok(AnswerEffect::None);
+        }
+        let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
+        let records = match polled.scan(verify) {
+            Ok(records) => records,
+            // The messages before the bad one are delivered first.
+            Err(_) if self.partition(topic, id).handle_damaged(cursor) => {
+                return Ok(AnswerEffect::None);
+            }
+            Err(error) => {
+                let detail = self.about(topic, id, &error.to_string());
+                return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
+            }
+        };
+        let partition = self.partition(topic, id);
+        let reply = PollReply { polled, records, connection, asked_at };
+        let outcome = partition.handle_reply(cursor, reply, has_retention);
+        if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
+            partition.measure(polled);
+            partition.clear_doubt();
+        }
+        if !matches!(
+            outcome,
+            PollOutcome::Doubtful(_) | PollOutcome::Again | PollOutcome::OverlapAlone
+        ) {
+            partition.short_since = None;
+        }
+        let end = partition.end.map_or(0, |(end, _)| end);
+        if let Some(shown) = partition.handle_outcome(cursor, &outcome) {
+            self.schedule_poll(cx.now.mono, topic, id, shown);
+        }
+        if let PollOutcome::Records(records) = outcome {
+            let records = records.into();
+            let bytes = polled.body_len();
+            return Ok(AnswerEffect::Page(PolledPage {
+                topic,
+                partition: id,
+                records,
+                bytes,
+                end,
+            }));
+        }
+        let is_gap = matches!(outcome, PollOutcome::Expired(_));
+        let Some(moved) = self.apply_policy(cx, (topic, id), position, outcome)? else {
+            return Ok(AnswerEffect::None);
+        };
+        if is_gap {
+            position.expired = position.expired.saturating_add(moved.next - cursor.next);
+        }
+        position.topics[place].partitions.insert(id, moved);
+        Ok(AnswerEffect::Moved)
+    }
+
+    /// Where the cursor moves after a reply without usable messages.
+    fn apply_policy(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        position: &MirrorPosition,
+        outcome: PollOutcome,
+    ) -> Result<Option<PartitionCursor>, SourceError> {
+        let cursor = position.cursor(self.place(topic), id);
+        let next = cursor.next;
+        let created_at = position.topics[self.place(topic)].created_at.unwrap_or(0);
+        let known = self.partition(topic, id).known_log(cursor, created_at, id);
+        if let PollOutcome::Begins(start)
+        | PollOutcome::Expired(start)
+        | PollOutcome::Vanished(start) = outcome
+            && !self.nodes.observer(&self.plan, topic).confirms_start(&known, start)
+        {
+            self.request_comparison(cx, topic, id);
+            self.partition(topic, id).doubt_start();
+            self.wait(cx.now.mono, topic, id);
+            return Ok(None);
+        }
+        match outcome {
+            PollOutcome::Records(_)
+            | PollOutcome::CaughtUp
+            | PollOutcome::Again
+            | PollOutcome::OverlapAlone => Ok(None),
+            PollOutcome::NeedsLookup => {
+                self.look_up_now(cx.now.mono, topic);
+                Ok(None)
+            }
+            PollOutcome::Anchored(cursor) => Ok(Some(cursor)),
+            PollOutcome::Begins(offset) => Ok(Some(PartitionCursor::at_log_start(offset))),
+            PollOutcome::Hole(offset) => {
+                cx.warn(self.about(topic, id, &describe_hole(next, offset)));
+                Ok(Some(PartitionCursor::reached(offset)))
+            }
+            PollOutcome::Expired(earliest) => {
+                let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
+                let subject = format!("{} partition {id}", self.name(topic));
+                apply_on_offset_expired(&self.plan, cx, &subject, next, earliest..end).map(Some)
+            }
+            PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => Ok(None),
+            PollOutcome::Vanished(end) => {
+                let why =
+                    format!("the log ends at {end}, but has no message from offset {next} on");
+                report(cx, (reason::OFFSET_EXPIRED.code, 1), self.about(topic, id, &why));
+                Ok(None)
+            }
+            PollOutcome::Wrong(why) => {
+                Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, self.about(topic, id, &why)))
+            }
+            PollOutcome::Doubtful(shown) => self.judge(cx, topic, cursor, &known, shown),
+        }
+    }
+
+    /// Shows a reply to the partition's judge, and returns where the cursor moves.
+    fn judge(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        topic: usize,
+        cursor: PartitionCursor,
+        known: &KnownLog,
+        shown: ShownLog,
+    ) -> Result<Option<PartitionCursor>, SourceError> {
+        let id = known.partition;
+        let now = cx.now.mono;
+        let by = self.nodes.observer(&self.plan, topic);
+        let reader = &mut self.topics[topic].partitions[id as usize];
+        let has_differed = shown.first.is_some() && !reader.is_probing();
+        match reader.judge(known, &Observation::Poll(shown), &by, now) {
+            // This node has kept what the others have trimmed, so its message becomes the anchor.
+            Verdict::Continue if has_differed => {
+                return Ok(Some(PartitionCursor::reached(cursor.next)));
+            }
+            Verdict::Doubted(doubt) if doubt.probe() == Some(Probe::Lookup) => {
+                self.look_up_now(now, topic)
+            }
+            Verdict::Continue | Verdict::Doubted(_) => self.wait(now, topic, id),
+            Verdict::Ended(ending) => {
+                return self.end_log(cx, topic, cursor, known, (ending, shown)).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Handles the verdict that a partition has another log. Returns the cursor in that one.
+    fn end_log(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        topic: usize,
+        cursor: PartitionCursor,
+        known: &KnownLog,
+        (ending, shown): (Ending, ShownLog),
+    ) -> Result<PartitionCursor, SourceError> {
+        let id = known.partition;
+        let detail = self.about(topic, id, &ending.describe(known, &shown));
+        let unread = std::mem::take(self.partition(topic, id)).backlog(cursor);
+        self.nodes.handle_ending();
+        if cursor.next == 0 {
+            // No policy applies, because the next log is read from the same offset.
+            let text = format!("{detail}; {unread} messages were purged before they were read");
+            report(cx, (reason::ROUTED_HISTORY_LOST.code, unread), text);
+        } else {
+            let problem =
+                problem_in(self.name(topic), Some(id), reason::ROUTED_HISTORY_LOST, detail);
+            apply_on_history_changed(&self.plan, cx, problem, unread)?;
+        }
+        self.look_up_now(cx.now.mono, topic);
+        Ok(PartitionCursor::default())
+    }
+
+    /// Has the topic looked up before any further poll.
+    fn look_up_now(&mut self, now: Millis, topic: usize) {
+        self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now);
+    }
+
+    /// Returns whether a reply must be dropped, because its node may have missed a purge. Nothing
+    /// else ties the first messages of a partition to its present log.
+    fn waits_for_majority(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        is_first: bool,
+    ) -> bool {
+        let has_left_node = std::mem::take(&mut self.partition(topic, id).has_left_node);
+        let is_doubted = is_first && self.nodes.doubts_first_messages(&self.plan, topic);
+        if is_doubted && self.nodes.may_have_reached_ended_log() {
+            self.request_comparison(cx, topic, id);
+        }
+        if is_doubted {
+            self.wait(cx.now.mono, topic, id);
+        }
+        is_doubted || (is_first && has_left_node)
+    }
+
+    /// Has the nodes compared soon, including the starts of this partition.
+    fn request_comparison(&self, cx: &mut SourceCtx<'_>, topic: usize, partition: u32) {
+        let cluster = self.plan.from.key.clone();
+        cx.request(Action::CompareStarts { cluster, topic: self.name(topic).clone(), partition });
+    }
+
+    /// Delays the partition's next poll if this one was answered from a deleted topic, and returns
+    /// whether it did.
+    ///
+    /// In a cluster the wait ends after `reset_grace`, because the suspicion may be false there. A
+    /// node without a replica can report the partition as empty for ever, and clock skew can make
+    /// its messages seem older than the partition.
+    fn waits_for_removal(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        cursor: PartitionCursor,
+        polled: &Polled,
+    ) -> bool {
+        // Once a message has been read, each poll checks by itself that the log is still the same.
+        let row = self.topics[topic].rows.get(id as usize).filter(|_| !cursor.has_message());
+        if !row.is_some_and(|row| is_from_deleted_topic(polled, row)) {
+            self.partition(topic, id).deleted_topic_seen_since = None;
+            return false;
+        }
+        let now = cx.now.mono;
+        let since = *self.partition(topic, id).deleted_topic_seen_since.get_or_insert(now);
+        if now.since(since) < self.plan.reset_grace || !self.nodes.may_lag() {
+            self.wait(now, topic, id);
+            return true;
+        }
+        if polled.count > 0 {
+            let why = "messages that are older than the partition are read after reset_grace; \
+                       they belong to a deleted topic unless the clocks of the nodes differ";
+            cx.warn(self.about(topic, id, why));
+        }
+        false
+    }
+
+    /// Delays a partition whose log is in doubt. The topic is looked up first, because it may have
+    /// been replaced.
+    pub(super) fn wait(&mut self, now: Millis, topic: usize, id: u32) {
+        let pause = self.plan.retry_interval;
+        self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now + pause);
+        let partition = self.partition(topic, id);
+        partition.schedule.back_off_until(now + pause);
+        partition.short_since.get_or_insert(now);
+    }
+
+    /// Schedules a partition's next poll after a reply that has shown the end of its log.
+    fn schedule_poll(&mut self, now: Millis, topic: usize, id: u32, shown: ShownEnd) {
+        let interval = self.plan.poll_interval;
+        // An Iggy 0.10 node without a replica shows the partition as empty, also to the watcher.
+        let row = self.topics[topic].rows.get(id as usize);
+        let is_hidden = shown.cursor > 0 && row.is_some_and(|row| row.end() == 0);
+        let turns = if is_hidden { 1 } else { self.partition_count.max(MIN_IDLE_INTERVALS) };
+        let longest = MAX_IDLE_PAUSE.max(MIN_IDLE_POLL_SPACING * turns as u32);
+        let idle_pause = interval.saturating_mul(turns as u32).min(longest).max(interval);
+        let round_trip = self.long_round_trip;
+        self.partition(topic, id).schedule.handle_end(now, shown, round_trip, idle_pause);
+    }
+}
