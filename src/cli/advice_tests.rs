@@ -218,7 +218,8 @@ fn no_advice_names_a_policy_that_could_later_repeat_or_skip_messages_of_another_
 #[test]
 fn a_test_carries_out_the_first_remedy_of_every_reason_of_a_mirror() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let tests = ["tests/e2e", "src/control/provision/tests.rs"].map(|it| text(&root.join(it)));
+    let tests =
+        ["tests/e2e", "src/control/mirror/provision/tests.rs"].map(|it| text(&root.join(it)));
     let tests = tests.concat();
     let claim = Regex::new(r"first remedy of ([^.]+)\.").unwrap();
     let claims = claim.find_iter(&tests).flat_map(|it| it.as_str().split([' ', ',', '.', '\n']));

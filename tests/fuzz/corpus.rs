@@ -26,14 +26,12 @@ fn files(folder: &Path) -> Vec<(String, Vec<u8>)> {
 
 /// Inputs that once caused a failure.
 pub fn crashes(target: &str) -> Vec<(String, Vec<u8>)> {
-    files(&tests().join("library/fuzz/crashes").join(target))
+    files(&tests().join("fuzz/crashes").join(target))
 }
 
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
-    let mut seeds: Vec<Vec<u8>> = files(&tests().join("library/fuzz/corpus").join(target))
-        .into_iter()
-        .map(|(_, f)| f)
-        .collect();
+    let mut seeds: Vec<Vec<u8>> =
+        files(&tests().join("fuzz/corpus").join(target)).into_iter().map(|(_, f)| f).collect();
     seeds.extend(match target {
         "iggy_frames" => golden("iggy", ".bin").into_iter().map(|(_, bytes)| bytes).collect(),
         "iggy_records" => records(),
