@@ -72,6 +72,9 @@ pub struct CaptureArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
+    /// Compare the rates with and without exactly_once instead
+    #[arg(long)]
+    exactly_once: bool,
 }
 
 /// `--sink`.
@@ -85,7 +88,7 @@ pub enum Sink {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &CaptureArgs) -> Exit {
-    finish(args.json, perform(args))
+    finish(args.json, if args.exactly_once { compare_exactly_once(args) } else { perform(args) })
 }
 
 /// A waiter whose limit suits this many rows.
@@ -131,7 +134,7 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
 }
 
 /// `--exactly-once`: daemons with and without the key drain identical slots, in alternating order.
-pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchError> {
+fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchError> {
     let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
     let bin = postgres::find(args.pg_bin.as_deref())?;
     let waiter = waiter_for(rows)?;

@@ -58,10 +58,12 @@ pub struct LatencyArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
+    #[command(flatten, next_display_order = 0)]
+    brokers: Brokers,
 }
 
-/// Runs the benchmark on these brokers and returns its report.
-pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
     let shape = Shape { size: args.size, record: 1, partitions: args.partitions };
     let rate = args.rate;
     let seconds = args.seconds;
@@ -78,12 +80,12 @@ pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, Be
     let mut mirrored = Vec::new();
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
-        let upstream = Upstream::open_on(brokers, setting.shape.clone())?;
+        let upstream = Upstream::open_on(args.brokers, setting.shape.clone())?;
         direct.push(pace.direct(&upstream, &waiter)?);
         mirrored.push(pace.through(CopierKind::Ours, &upstream, &setting, overrides, &waiter)?);
     }
     Ok(match args.json {
-        true => json(args, brokers, &direct, &mirrored).to_string(),
+        true => json(args, &direct, &mirrored).to_string(),
         false => text(&direct, &mirrored),
     })
 }
@@ -92,12 +94,7 @@ fn spread(latencies: &[Latencies], percent: f64) -> Spread {
     Spread::of(latencies.iter().map(|latencies| latencies.value_at_percentile(percent) as f64))
 }
 
-fn json(
-    args: &LatencyArgs,
-    brokers: Brokers,
-    direct: &[Latencies],
-    mirrored: &[Latencies],
-) -> Value {
+fn json(args: &LatencyArgs, direct: &[Latencies], mirrored: &[Latencies]) -> Value {
     let side = |latencies: &[Latencies]| {
         let mut side = json!({ "messages": latencies.iter().map(Latencies::len).sum::<u64>() });
         for (name, percent) in PERCENTILES {
@@ -117,7 +114,7 @@ fn json(
         json!({ "direct": direct, "mirrored": mirrored, "added": added, "rate": args.rate });
     let settings = json!({
         "partitions": args.partitions, "size": args.size, "shards": args.shards,
-        "seconds": args.seconds, "server_version": brokers.server_version.to_string(),
+        "seconds": args.seconds, "server_version": args.brokers.server_version.to_string(),
     });
     json_report(report, args.runs as usize, super::machine(settings))
 }

@@ -46,7 +46,6 @@ use serde_json::Value;
 
 use self::error::BenchError;
 use self::header::header;
-use self::relay::{Brokers, RelayOptions};
 use crate::cli::{Exit, report};
 use crate::loopback::{Message, Server, ServerOptions};
 
@@ -54,27 +53,11 @@ use crate::loopback::{Message, Server, ServerOptions};
 #[allow(clippy::large_enum_variant, reason = "built once")]
 pub(crate) enum Benchmark {
     /// Drain a Postgres replication slot, compared with pg_recvlogical
-    Capture {
-        #[command(flatten)]
-        args: capture::CaptureArgs,
-        /// Compare the rates with and without exactly_once instead
-        #[arg(long)]
-        exactly_once: bool,
-    },
+    Capture(capture::CaptureArgs),
     /// Mirror between two built-in brokers or real servers, compared with a peer
-    Relay {
-        #[command(flatten)]
-        args: relay::RelayArgs,
-        #[command(flatten, next_display_order = 0)]
-        options: RelayOptions,
-    },
+    Relay(relay::RelayArgs),
     /// Measure the latency that a mirror adds at a steady rate
-    Latency {
-        #[command(flatten)]
-        args: hop::LatencyArgs,
-        #[command(flatten, next_display_order = 0)]
-        brokers: Brokers,
-    },
+    Latency(hop::LatencyArgs),
     /// Measure the lag, the traffic and the load on upstream of a mirror that has caught up
     Live(relay::live::LiveArgs),
     /// Measure the restarts and the idle traffic of a mirror of many topics, across a link
@@ -82,12 +65,7 @@ pub(crate) enum Benchmark {
     /// Measure state file saves, alone and beside a running mirror
     Commit(saves::CommitArgs),
     /// Measure the CPU time and memory of an idle mirror
-    Idle {
-        #[command(flatten)]
-        args: relay::idle::IdleArgs,
-        #[command(flatten, next_display_order = 0)]
-        brokers: Brokers,
-    },
+    Idle(relay::idle::IdleArgs),
     /// Measure the throughput of a mirror under adverse conditions
     Strain(relay::strain::StrainArgs),
     /// The copy-only peer of `bench relay`
@@ -117,16 +95,13 @@ impl Benchmark {
     /// `matches` tells which arguments were given.
     pub fn run(&self, matches: &ArgMatches) -> Exit {
         match self {
-            Self::Capture { args, exactly_once: false } => capture::run(args),
-            Self::Capture { args, .. } => finish(args.json, capture::compare_exactly_once(args)),
-            Self::Relay { args, options } => {
-                relay::run_with(args, &options.clone().with_omissions(matches))
-            }
-            Self::Latency { args, brokers } => finish(args.json, hop::perform(args, *brokers)),
+            Self::Capture(args) => capture::run(args),
+            Self::Relay(args) => relay::run(&args.clone().with_omissions(matches)),
+            Self::Latency(args) => finish(args.json, hop::perform(args)),
             Self::Live(args) => relay::live::run(args),
             Self::Restart(args) => relay::live::restart::run(args),
             Self::Commit(args) => saves::run(args),
-            Self::Idle { args, brokers } => finish(args.json, relay::idle::perform(args, *brokers)),
+            Self::Idle(args) => finish(args.json, relay::idle::perform(args)),
             Self::Strain(args) => relay::strain::run(args),
             Self::Copy(args) => relay::run_copy(args),
             Self::Route(args) => route::run(args),

@@ -14,7 +14,7 @@ use crate::ops::finding::{Class, Finding, exit_of};
 
 /// Arguments of `tidegate check`.
 #[derive(Debug, Args)]
-pub struct CheckArgs {
+pub(super) struct CheckArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
@@ -24,33 +24,20 @@ pub struct CheckArgs {
     /// Do not connect to clusters and databases, and fetch no mapping_url
     #[arg(long)]
     pub offline: bool,
-}
-
-// The released `CheckArgs` cannot grow.
-#[derive(Debug, Args)]
-pub(super) struct CheckOptions {
-    #[command(flatten)]
-    args: CheckArgs,
     /// Check only the file and its routing tests, not the secrets, state directory or ports;
     /// implies --offline
     #[arg(long)]
     file_only: bool,
 }
 
-impl CheckOptions {
-    pub fn run(&self) -> Exit {
-        if !self.file_only {
-            return run(&self.args);
-        }
-        match Config::load_file_only(&self.args.config) {
-            Ok(plan) => print_result(&self.args, check_file(&plan)),
-            Err(errors) => print_refusal(&self.args, &errors),
-        }
-    }
-}
-
 /// Checks and reports.
-pub fn run(args: &CheckArgs) -> Exit {
+pub(super) fn run(args: &CheckArgs) -> Exit {
+    if args.file_only {
+        return match Config::load_file_only(&args.config) {
+            Ok(plan) => print_result(args, check_file(&plan)),
+            Err(errors) => print_refusal(args, &errors),
+        };
+    }
     let plan = match crate::ops::state::saved::load_config(&args.config) {
         Ok(plan) if args.offline => plan,
         Ok(plan) => crate::ops::state::saved::without_cut_over(plan),

@@ -30,7 +30,7 @@ enum TopLevelCommand {
     #[command(subcommand)]
     Bench(Box<bench::Benchmark>),
     /// Check the configuration, the state directory, clusters and databases
-    Check(check::CheckOptions),
+    Check(check::CheckArgs),
     /// Print the completion script for a shell
     Completions(manual::CompletionsArgs),
     /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
@@ -44,7 +44,7 @@ enum TopLevelCommand {
     DeadLetters(dead_letters::DeadLetterCommand),
     /// Mirror a million messages between two built-in brokers while a producer writes, kill the
     /// mirror twice, and compare both sides
-    Demo(demo::DemoOptions),
+    Demo(demo::DemoArgs),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
     Failback(failback::FailbackArgs),
     /// Run a gateway beside a distant cluster, to compress the traffic between that cluster and the
@@ -129,12 +129,12 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     }
     Ok(match command {
         TopLevelCommand::Bench(benchmark) => benchmark.run(matches),
-        TopLevelCommand::Check(options) => options.run(),
+        TopLevelCommand::Check(args) => check::run(&args),
         TopLevelCommand::Completions(args) => manual::completions(&args, command_line()),
         TopLevelCommand::Config(command) => command.run(),
         TopLevelCommand::Cutover(args) => cutover::run(&args),
         TopLevelCommand::DeadLetters(command) => command.run(),
-        TopLevelCommand::Demo(options) => options.run(),
+        TopLevelCommand::Demo(args) => args.run(),
         TopLevelCommand::Failback(args) => failback::run(&args),
         TopLevelCommand::Gateway(args) => args.run(),
         TopLevelCommand::Loopback(args) => args.run(),
@@ -145,7 +145,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         TopLevelCommand::Prune(args) => report::exit_or_fail(json, prune::run(&args)),
         TopLevelCommand::Remote(command) => command.run(json),
         TopLevelCommand::Route(route::RouteAction::Explain(args)) => {
-            route::print_explanation(&args, route::sample_of(matches))
+            route::print_explanation(&args)
         }
         TopLevelCommand::Run(args) => serve(level, &args),
         TopLevelCommand::State(action) => action.run(json),

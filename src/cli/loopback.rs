@@ -25,7 +25,7 @@ const SEGMENT_BYTES: u64 = 8 << 20;
 /// Partitions of a topic whose primaries are spread over the nodes; the first node leads the rest.
 const SPREAD_PARTITIONS: u32 = 1000;
 
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct BrokerArgs {
     /// Port on 127.0.0.1; 0 picks a free one
     #[arg(long, default_value_t = 8090)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Subcommand};
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::{Exit, report};
@@ -20,10 +20,8 @@ pub(super) enum RouteAction {
 }
 
 /// Arguments of `tidegate route explain`.
-// The released struct cannot grow, so `--payload` and the later flags come from clap's matches.
 #[derive(Debug, Args)]
-#[command(arg = payload_flag(), arg = header_flag(), arg = op_flag(), arg = from_flag())]
-pub struct ExplainArgs {
+pub(super) struct ExplainArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
@@ -46,57 +44,32 @@ pub struct ExplainArgs {
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,
+    /// The payload of the message before the transforms
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    payload: Option<String>,
+    /// A header of the request, or a user header; repeat it for each
+    #[arg(long, value_name = "NAME: VALUE", value_parser = parse_header)]
+    header: Vec<(String, String)>,
+    /// The operation of the row; default: INSERT, or SELECT for a poller
+    #[arg(long, value_name = "OPERATION", ignore_case = true, value_parser = SAMPLE_OPERATIONS)]
+    op: Option<String>,
+    /// Where the message came from: STREAM/TOPIC for a mirror, the topic for MQTT, or the path of a
+    /// file
+    #[arg(long, value_name = "NAME")]
+    from: Option<String>,
 }
 
-fn payload_flag() -> Arg {
-    let help = "The payload of the message before the transforms";
-    Arg::new("payload").long("payload").value_name("TEXT").allow_hyphen_values(true).help(help)
+fn parse_header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once([':', '=']).ok_or("write \"Name: value\"")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-fn header_flag() -> Arg {
-    let parse = |text: &str| -> Result<(String, String), &'static str> {
-        let (name, value) = text.split_once([':', '=']).ok_or("write \"Name: value\"")?;
-        Ok((name.trim().to_owned(), value.trim().to_owned()))
-    };
-    let help = "A header of the request, or a user header; repeat it for each";
-    let flag = Arg::new("header").long("header").value_name("NAME: VALUE").help(help);
-    flag.action(ArgAction::Append).value_parser(parse)
-}
-
-fn op_flag() -> Arg {
-    let help = "The operation of the row; default: INSERT, or SELECT for a poller";
-    let flag = Arg::new("op").long("op").value_name("OPERATION").help(help);
-    flag.ignore_case(true).value_parser(SAMPLE_OPERATIONS)
-}
-
-fn from_flag() -> Arg {
-    let help = "Where the message came from: STREAM/TOPIC for a mirror, the topic for MQTT, or the \
-                path of a file";
-    Arg::new("from").long("from").value_name("NAME").help(help)
-}
-
-/// The parts of the sample that [`ExplainArgs`] lacks.
-pub(super) fn sample_of(matches: &ArgMatches) -> Sample {
-    let headers = matches.get_many::<(String, String)>("header");
-    let headers = headers.into_iter().flatten().cloned().collect();
-    let is_given =
-        |op: &&str| matches.get_one::<String>("op").is_some_and(|it| it.eq_ignore_ascii_case(op));
-    Sample {
-        payload: matches.get_one("payload").cloned(),
-        headers,
-        operation: SAMPLE_OPERATIONS.into_iter().find(is_given),
-        from: matches.get_one("from").cloned(),
-        ..Sample::default()
-    }
-}
-
-/// `sample` has the payload and the headers.
-pub(crate) fn print_explanation(args: &ExplainArgs, sample: Sample) -> Exit {
+pub(super) fn print_explanation(args: &ExplainArgs) -> Exit {
     let config = match Config::load_without_credentials(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    match explain(&config, args, sample) {
+    match explain(&config, args) {
         Ok(shown) => {
             report::out(&shown);
             Exit::Ok
@@ -106,7 +79,7 @@ pub(crate) fn print_explanation(args: &ExplainArgs, sample: Sample) -> Exit {
 }
 
 /// The report to print.
-fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String, (Exit, String)> {
+fn explain(config: &Config, args: &ExplainArgs) -> Result<String, (Exit, String)> {
     let usage = |message| (Exit::Usage, message);
     let mut source = find(config, &args.source).map_err(usage)?.clone();
     let table = (!args.table.is_empty()).then(|| TableName::parse(&args.table)).transpose();
@@ -117,10 +90,20 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
             args.table
         ))
     })?;
-    let row = Some(args.row.clone()).filter(|row| !row.is_empty() || sample.payload.is_none());
+    let row = Some(args.row.clone()).filter(|row| !row.is_empty() || args.payload.is_none());
     let table = table.or_else(|| only_table(&source).filter(|_| row.is_some()));
-    let sample = Sample { table, row, key: args.key.clone(), ..sample }.fit(&source.delivery);
-    let sample = sample.map_err(|error| {
+    let is_given = |op: &&str| args.op.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(op));
+    let sample = Sample {
+        table,
+        row,
+        key: args.key.clone(),
+        payload: args.payload.clone(),
+        headers: args.header.iter().cloned().collect(),
+        operation: SAMPLE_OPERATIONS.into_iter().find(is_given),
+        from: args.from.clone(),
+        ..Sample::default()
+    };
+    let sample = sample.fit(&source.delivery).map_err(|error| {
         let wanted =
             if source.delivery.has_tables { "--table and --row" } else { "only --payload" };
         usage(format!("source {:?} {error}; give {wanted}", args.source))

@@ -5,7 +5,7 @@
 //! ask for confirmation; their logic is in [`crate::ops::state`] and [`crate::ops::rebuild`]. Only
 //! `rebuild` reads passwords and tokens, because it queries the clusters.
 
-pub mod rebuild;
+mod rebuild;
 
 use std::path::PathBuf;
 
@@ -37,7 +37,7 @@ pub(super) enum StateAction {
     Show(ShowArgs),
     /// Make the next start treat a source, a topic or a partition as new. Resetting a whole source
     /// renames its state files
-    Reset(ResetCommand),
+    Reset(ResetArgs),
     /// Rebuild positions from the destination after a state file was lost or the two sides
     /// diverged, or set the position of a partition
     Rebuild(rebuild::RebuildArgs),
@@ -47,7 +47,7 @@ pub(super) enum StateAction {
 
 /// Arguments of `tidegate state show`.
 #[derive(Debug, Args)]
-pub struct ShowArgs {
+pub(super) struct ShowArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
@@ -60,7 +60,7 @@ pub struct ShowArgs {
 
 /// Arguments of `tidegate state reset`.
 #[derive(Debug, Args)]
-pub struct ResetArgs {
+pub(super) struct ResetArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
@@ -79,13 +79,6 @@ pub struct ResetArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
-}
-
-/// All arguments of `tidegate state reset`. The released struct cannot grow.
-#[derive(Debug, Args)]
-pub(super) struct ResetCommand {
-    #[command(flatten)]
-    released: ResetArgs,
     /// Append the whole upstream topic to its copy. Messages that the copy already has are
     /// duplicated
     #[arg(long, requires = "topic", conflicts_with = "refill")]
@@ -95,7 +88,7 @@ pub(super) struct ResetCommand {
     refill: bool,
 }
 
-impl ResetCommand {
+impl ResetArgs {
     fn recopy_mode(&self) -> Option<RecopyMode> {
         self.append.then_some(RecopyMode::Append).or(self.refill.then_some(RecopyMode::Refill))
     }
@@ -122,7 +115,7 @@ impl StateAction {
     pub fn run(&self, json: bool) -> Exit {
         let result = match self {
             Self::Show(args) => show(args),
-            Self::Reset(args) => reset(&args.released, args.recopy_mode()),
+            Self::Reset(args) => reset(args),
             Self::Rebuild(args) => rebuild::run(args),
             Self::Export(args) => export(args),
         };
@@ -153,7 +146,7 @@ struct ShownSource {
     control: ControlReport,
 }
 
-pub(crate) fn show(args: &ShowArgs) -> Result<Exit, CommandError> {
+fn show(args: &ShowArgs) -> Result<Exit, CommandError> {
     let plan = load(&args.config)?;
     let mut saved = SavedState::read(&plan)?;
     if let Some(source) = &args.source {
@@ -322,7 +315,7 @@ fn feed_details(feed: &FeedReport) -> String {
     text
 }
 
-pub(crate) fn reset(args: &ResetArgs, mode: Option<RecopyMode>) -> Result<Exit, CommandError> {
+fn reset(args: &ResetArgs) -> Result<Exit, CommandError> {
     let request = ResetRequest {
         config: &args.config,
         source: args.source.clone(),
@@ -333,7 +326,7 @@ pub(crate) fn reset(args: &ResetArgs, mode: Option<RecopyMode>) -> Result<Exit, 
         operator: &Terminal { yes: args.yes, json: args.json },
         connect: &|| SourceHandle::connect(&args.source, &args.config, &DaemonFlags::default()),
     };
-    if let Some((selection, mode)) = request.selection.zip(mode) {
+    if let Some((selection, mode)) = request.selection.zip(args.recopy_mode()) {
         let start = match mode {
             RecopyMode::Append => "at upstream's first message",
             RecopyMode::Refill => "at upstream's first message where its copy is lost",

@@ -49,7 +49,9 @@ const KILL_AT: [u64; 2] = [20, 55];
 
 /// Arguments of `tidegate demo`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
 How the figures are measured:
   messages_per_second      messages over the time from the first start of the mirror until the
                            destination held all of them, both kills and restarts included
@@ -58,8 +60,9 @@ How the figures are measured:
   kills_with_unacked_sends kills at which the destination had sends it had not answered yet
   duplicates, reordered    a message that upstream never had counts as a duplicate, an offset
                            out of step with the others as reordered
-Exit code 0 means that no message was lost, duplicated or reordered.")]
-pub struct DemoArgs {
+Exit code 0 means that no message was lost, duplicated or reordered."
+)]
+pub(crate) struct DemoArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
@@ -74,26 +77,19 @@ pub struct DemoArgs {
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub partitions: u32,
-}
-
-#[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct DemoOptions {
-    #[command(flatten)]
-    args: DemoArgs,
     #[command(flatten)]
     versions: ServerVersions,
     #[command(subcommand)]
     demo: Option<DemoCommand>,
 }
 
-impl DemoOptions {
+impl DemoArgs {
     pub fn run(&self) -> Exit {
         match &self.demo {
             Some(DemoCommand::Routing(args)) => routing::run(args),
             Some(DemoCommand::Failover(args)) => failover::run(args),
             Some(DemoCommand::Link(args)) => link::run(args),
-            None => run_between(&self.args, self.versions),
+            None => run_mirror(self),
         }
     }
 }
@@ -119,21 +115,21 @@ enum DemoCommand {
     Link(link::LinkArgs),
 }
 
-fn run_between(args: &DemoArgs, versions: ServerVersions) -> Exit {
-    match perform(args, versions) {
+fn run_mirror(args: &DemoArgs) -> Exit {
+    match perform(args) {
         Ok(true) => Exit::Ok,
         Ok(false) => Exit::Findings,
         Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
     }
 }
 
-fn perform(args: &DemoArgs, versions: ServerVersions) -> Result<bool, BenchError> {
+fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
     let waiter = ConditionWaiter::for_demo(limit)?;
-    let testbed = DemoTestbed::build(args.messages, args.partitions, versions)?;
+    let testbed = DemoTestbed::build(args.messages, args.partitions, args.versions)?;
     let messages = args.messages;
     let partitions = args.partitions;
-    let ServerVersions { from, to } = versions;
+    let ServerVersions { from, to } = args.versions;
     let line = format!(
         "two brokers in this process, Iggy {from} to {to}, topic {STREAM}/{TOPIC} with \
          {partitions} partitions"

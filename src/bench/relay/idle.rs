@@ -48,15 +48,17 @@ pub struct IdleArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
+    #[command(flatten, next_display_order = 0)]
+    brokers: Brokers,
 }
 
-/// Runs the benchmark on these brokers and returns its report.
-pub(crate) fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &IdleArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let mut cpu = Vec::new();
     let mut memory = Vec::new();
     for _ in 0..args.runs {
-        let (share, peak) = measure(args, brokers, &waiter)?;
+        let (share, peak) = measure(args, &waiter)?;
         cpu.push(share * 100.0);
         memory.push(peak as f64 / MIB);
     }
@@ -74,21 +76,17 @@ pub(crate) fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, Bench
         json!({ "topics": args.topics, "partitions": args.partitions, "seconds": args.seconds });
     cpu.add_to(&mut report, "cpu_percent");
     memory.add_to(&mut report, "peak_memory_mib");
-    let version = brokers.server_version.to_string();
+    let version = args.brokers.server_version.to_string();
     let machine = machine(json!({ "shards": args.shards, "server_version": version }));
     Ok(json_report(report, runs, machine).to_string())
 }
 
 /// One run: the share of a core, and peak memory in bytes.
-fn measure(
-    args: &IdleArgs,
-    brokers: Brokers,
-    waiter: &ConditionWaiter,
-) -> Result<(f64, u64), BenchError> {
+fn measure(args: &IdleArgs, waiter: &ConditionWaiter) -> Result<(f64, u64), BenchError> {
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
     let setting = Setting { shape: shape.clone(), shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
-    let mut upstream = Upstream::open_on(brokers, shape)?.with_topics(args.topics)?;
+    let mut upstream = Upstream::open_on(args.brokers, shape)?.with_topics(args.topics)?;
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     // A partition that discarded its only message would look purged, and the mirror would stop.
     let mut destination = upstream.storing_destination()?;

@@ -89,11 +89,11 @@ const MAX_TIMED_MESSAGES: u64 = 1 << 20;
 const SLOWEST_LINK: u64 = 100_000;
 
 /// Arguments of `tidegate bench relay`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 The two sides alternate, and all figures are medians of the runs. docs/reference/bench.md defines
 the figures, and has the limits of the flags and the defaults that depend on other flags.")]
-pub struct RelayArgs {
+pub(crate) struct RelayArgs {
     /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 1_000,
           value_parser = flags::bytes::<u32>(0..=10_000_000))]
@@ -151,11 +151,6 @@ pub struct RelayArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
-}
-
-/// The arguments of `tidegate bench relay` that the released [`RelayArgs`] cannot hold.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct RelayOptions {
     #[command(flatten)]
     pub clusters: ClusterOptions,
     /// Spread the messages over this many topics
@@ -215,11 +210,11 @@ struct Copier {
     brokers: Brokers,
 }
 
-impl RelayOptions {
-    /// Reads the arguments, and notes which of those in [`RelayArgs`] were left out.
-    pub fn with_omissions(self, matches: &ArgMatches) -> RelayOptions {
+impl RelayArgs {
+    /// Notes which flags with a default were left out of the command line.
+    pub fn with_omissions(self, matches: &ArgMatches) -> RelayArgs {
         let omits = |id| matches.value_source(id) != Some(ValueSource::CommandLine);
-        RelayOptions {
+        RelayArgs {
             omits_shards: omits("shards"),
             omits_batch_bytes: omits("max_batch_bytes"),
             omits_peer: omits("peer"),
@@ -239,16 +234,16 @@ impl RelayOptions {
     }
 
     /// Says which limit the arguments exceed together.
-    fn check(&self, args: &RelayArgs) -> Result<(), String> {
-        let partitions = self.topics.unwrap_or(1) * args.partitions;
+    fn check(&self) -> Result<(), String> {
+        let partitions = self.topics.unwrap_or(1) * self.partitions;
         let is_configured = self.clusters.has_file();
-        let timed = u64::from(self.rate.unwrap_or(0)) * (args.latency + 1);
-        let has_latency_run = args.latency > 0 && !is_configured && args.up.is_none();
+        let timed = u64::from(self.rate.unwrap_or(0)) * (self.latency + 1);
+        let has_latency_run = self.latency > 0 && !is_configured && self.up.is_none();
         if partitions > MAX_PARTITIONS {
             Err(too_many_partitions(partitions))
-        } else if is_configured && args.duration.is_some() {
+        } else if is_configured && self.duration.is_some() {
             Err("--duration would write to your clusters without a limit; use --messages".into())
-        } else if is_configured && args.round_trip > 0 {
+        } else if is_configured && self.round_trip > 0 {
             Err("--round-trip delays the built-in brokers; leave it out with --config".into())
         } else if has_latency_run && timed > MAX_TIMED_MESSAGES {
             Err(format!(
@@ -261,7 +256,7 @@ impl RelayOptions {
     }
 
     /// The other side, or why these arguments do not go together.
-    fn peer(&self, args: &RelayArgs) -> Result<Option<Copier>, String> {
+    fn peer(&self) -> Result<Option<Copier>, String> {
         let peer = |who, brokers| Ok(Some(Copier { who, column: ReportColumn::Peer, brokers }));
         let version = self.brokers.server_version;
         let is_newer = version != ServerVersion::V0_9;
@@ -270,8 +265,8 @@ impl RelayOptions {
         }
         let is_own_peer = self.gateway || self.routing.route_topics.is_some();
         let instead = "--baseline-version 0.9 compares with tidegate on 0.9";
-        match args.peer {
-            _ if is_newer && args.up.is_some() => Err(format!(
+        match self.peer {
+            _ if is_newer && self.up.is_some() => Err(format!(
                 "--server-version {version} is for the built-in brokers; --up and --down expect \
                  servers of release 0.9"
             )),
@@ -283,7 +278,7 @@ impl RelayOptions {
             },
             // This peer is the default, so its absence is no error.
             Peer::Copy if is_newer => {
-                progress(args.json, format!("skipped: the peer copy speaks only 0.9; {instead}"));
+                progress(self.json, format!("skipped: the peer copy speaks only 0.9; {instead}"));
                 Ok(None)
             }
             Peer::Sdk if is_newer => {
@@ -363,31 +358,28 @@ impl Setting {
     }
 }
 
-pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
-    let configured = match options.check(args).and_then(|()| options.clusters.load()) {
+pub(crate) fn run(args: &RelayArgs) -> Exit {
+    let configured = match args.check().and_then(|()| args.clusters.load()) {
         Ok(configured) => configured,
         Err(why) => return report::fail(args.json, Exit::Usage, &why),
     };
-    let may_compress = options.gateway || configured.is_some();
-    let payloads = match options.payloads.load(args.record) {
+    let may_compress = args.gateway || configured.is_some();
+    let payloads = match args.payloads.load(args.record) {
         // A gateway would reduce a repeated record to nothing.
         Ok(payloads) => payloads.or_else(|| may_compress.then(|| Payloads::random(args.size))),
         Err(why) => return report::fail(args.json, Exit::Usage, &why),
     };
-    let payloads = options.routing.topic_counts().map(Payloads::routed_events).or(payloads);
-    if let Some(rows) = options.matrix {
+    let payloads = args.routing.topic_counts().map(Payloads::routed_events).or(payloads);
+    if let Some(rows) = args.matrix {
         let events = payloads.unwrap_or_else(Payloads::events);
-        let congestion = options.link.link_congestion;
+        let congestion = args.link.link_congestion;
         return finish(args.json, matrix::perform(args, rows, congestion, &events));
     }
-    match options.peer(args) {
+    match args.peer() {
         Ok(peer) => {
-            let ours = Copier {
-                who: CopierKind::Ours,
-                column: ReportColumn::Ours,
-                brokers: options.brokers,
-            };
-            let bench = Bench::prepare(args, options, payloads, configured);
+            let ours =
+                Copier { who: CopierKind::Ours, column: ReportColumn::Ours, brokers: args.brokers };
+            let bench = Bench::prepare(args, payloads, configured);
             finish(args.json, bench.and_then(|bench| perform(args, &bench, ours, peer)))
         }
         Err(why) => report::fail(args.json, Exit::Usage, &why),
@@ -544,21 +536,20 @@ impl Bench {
 
     fn prepare(
         args: &RelayArgs,
-        options: &RelayOptions,
         payloads: Option<Payloads>,
         configured: Option<ClusterPair>,
     ) -> Result<Bench, BenchError> {
-        let tls = options.tls;
-        let open = |path| EmulatedLink::open(path, options.link.link_congestion).map(Arc::new);
+        let tls = args.tls;
+        let open = |path| EmulatedLink::open(path, args.link.link_congestion).map(Arc::new);
         let size = payloads.as_ref().map_or(args.size, |payloads| payloads.mean_size);
         let shape = Shape { size, record: args.record, partitions: args.partitions };
         let stored_size = (shape.record_bytes() / u64::from(args.record)).max(1);
         let usual_bytes = if payloads.is_some() { USUAL_DIFFERENT_BYTES } else { USUAL_BYTES };
         let usual = (usual_bytes / u64::from(size.max(1))).min(USUAL_MESSAGES);
-        let path = options.link.path();
-        let seconds = LINK_RUN.as_secs_f64() * if options.gateway { GATEWAY_GAIN } else { 1.0 };
+        let path = args.link.path();
+        let seconds = LINK_RUN.as_secs_f64() * if args.gateway { GATEWAY_GAIN } else { 1.0 };
         let carried = |rate: f64| ((rate * seconds) as u64 / stored_size).clamp(1, usual);
-        let topics = options.topics.unwrap_or(1);
+        let topics = args.topics.unwrap_or(1);
         let messages = match (args.duration, args.messages) {
             (Some(_), _) => AHEAD_BYTES / stored_size,
             (None, Some(messages)) => messages,
@@ -582,24 +573,24 @@ impl Bench {
             max_batch_bytes: args.max_batch_bytes,
             ..Setting::usual()
         };
-        let has_unknown_rate = options.gateway || configured.is_some();
-        let cut_off = match options.routing.route_topics {
+        let has_unknown_rate = args.gateway || configured.is_some();
+        let cut_off = match args.routing.route_topics {
             Some(_) => Some(ROUTED_RUN),
             None => (has_unknown_rate && args.messages.is_none()).then_some(LINK_RUN),
         };
         Ok(Bench {
-            overrides: options.overrides(&setting),
+            overrides: args.overrides(&setting),
             real: real(&args.up).zip(real(&args.down)),
             tls,
             round_trip: Duration::from_millis(args.round_trip),
             link: path.map(open).transpose()?,
             payloads,
-            uses_gateway: options.gateway,
+            uses_gateway: args.gateway,
             cut_off,
             configured,
             topics,
-            baseline_topics: options.routing.baseline_topics,
-            rate: options.rate,
+            baseline_topics: args.routing.baseline_topics,
+            rate: args.rate,
             duration: args.duration.map(Duration::from_secs),
             ..Bench::new(setting, messages, &ConditionWaiter::for_bench(limit)?)
         })
@@ -814,7 +805,7 @@ mod tests {
     }
 
     fn parse(flags: &str) -> Result<ArgMatches, clap::Error> {
-        let command = RelayOptions::augment_args(RelayArgs::augment_args(clap::Command::new("r")));
+        let command = RelayArgs::augment_args(clap::Command::new("r"));
         command.try_get_matches_from(format!("r {flags}").split_whitespace())
     }
 
@@ -828,10 +819,7 @@ mod tests {
             max_batch_bytes: args.max_batch_bytes,
             ..Setting::usual()
         };
-        RelayOptions::from_arg_matches(&matches)
-            .unwrap()
-            .with_omissions(&matches)
-            .overrides(&setting)
+        args.with_omissions(&matches).overrides(&setting)
     }
 
     #[test]
@@ -890,8 +878,8 @@ mod tests {
     }
 
     #[test]
-    fn a_library_caller_sets_every_key() {
-        let setting = Setting::usual();
-        assert_eq!(RelayOptions::default().overrides(&setting), Overrides::all(&setting));
+    fn both_sizing_flags_together_set_every_key() {
+        let stated = overrides("--shards 1 --max-batch-bytes 8MiB");
+        assert_eq!(stated, Overrides::all(&Setting::usual()));
     }
 }
