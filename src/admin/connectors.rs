@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::overview::{Overview, SourceOverview};
 use super::report::{ConditionReport, SourceStatusReport, TopicNameReport, source_report};
 use crate::batch::TopicName;
-use crate::fanout::producer::DestinationReport;
+use crate::status::delivery::DestinationReport;
 use crate::time::Now;
 
 /// One row of `/connectors`.

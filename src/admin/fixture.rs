@@ -8,13 +8,13 @@ use super::overview::{ConfiguredSource, DaemonFacts, Overview};
 use super::process::ProcessUsage;
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
 use crate::config::Capabilities;
-use crate::fanout::admission::Reason as Rejection;
-use crate::fanout::producer::{DestinationReport, ProducerCounters};
-use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
 use crate::statefile::LsnGap;
+use crate::status::delivery::{DestinationReport, ProducerCounters, Reason as Rejection};
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
-use crate::status::report::{FeedReport, RoutedReport, ShardFigures, ShardReport, SourceFinding};
+use crate::status::report::{
+    FeedReport, RoutedReport, ShardFigures, ShardReport, SourceFinding, SourceStatus,
+};
 use crate::status::slot::{SlotStatus, StreamCounters, Watch};
 use crate::status::template::{Audience, ConditionAdvice, Definition};
 use crate::status::{Condition, Status};

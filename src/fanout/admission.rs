@@ -5,59 +5,10 @@
 
 use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure, iggy_name_problem};
 use crate::iggy_wire::build::encode_header;
+use crate::status::delivery::Reason;
 
 /// The most bytes that the name of an Iggy stream or topic can have.
 pub const LONGEST_NAME: usize = 255;
-
-/// Why a message is not sent to its destination.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
-    /// The source has reached `max_destinations`.
-    Cap,
-    /// The denylist matches the destination.
-    Denylist,
-    /// The allowlist does not match the destination.
-    Unknown,
-    /// The name is not valid in Iggy.
-    InvalidName,
-    /// The destination's circuit breaker is open, because its requests keep failing.
-    CircuitOpen,
-    /// The topic has no such partition.
-    PartitionIdOutOfRange,
-    /// The message exceeds the frame limit.
-    TooLarge,
-}
-
-impl Reason {
-    /// Every reason, in the order of [`Reason::index`].
-    pub const ALL: [Reason; 7] = [
-        Reason::Cap,
-        Reason::Denylist,
-        Reason::Unknown,
-        Reason::InvalidName,
-        Reason::CircuitOpen,
-        Reason::PartitionIdOutOfRange,
-        Reason::TooLarge,
-    ];
-
-    /// The reason's name, as used in metrics, dead-letter headers and status.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Reason::Cap => "cap",
-            Reason::Denylist => "denylist",
-            Reason::Unknown => "unknown",
-            Reason::InvalidName => "invalid_name",
-            Reason::CircuitOpen => "circuit_open",
-            Reason::PartitionIdOutOfRange => "partition_id_out_of_range",
-            Reason::TooLarge => "too_large",
-        }
-    }
-
-    /// The index in [`Reason::ALL`].
-    pub fn index(self) -> usize {
-        self as usize
-    }
-}
 
 /// The handling of a message that is not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,6 @@ use twox_hash::XxHash3_64;
 pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
 pub(crate) use self::values::KeptValues;
 pub(super) use self::values::{fields_for_letters, letter_header_bytes};
-use super::admission::Reason;
 use super::partition::PartitionRequest;
 use super::transform::{MessageParts, TransformedMessage, encode_payload};
 use super::writer::SourceMessage;
@@ -24,6 +23,7 @@ use crate::batch::TopicName;
 use crate::config::rules::{RoutingValue, Rule, RuleOrigin, ValueTest};
 use crate::config::{DeliveryPlan, KeyEncoding, PartitionBy, RoutingPlan, TableName, Transform};
 use crate::iggy_wire::build::{UserHeader, encode_header, user_headers};
+use crate::status::delivery::Reason;
 
 /// The first header that a dead letter adds to those of its message.
 const REASON: &str = "tidegate_reason";

@@ -21,7 +21,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 pub(super) use self::places::Claims;
 use self::places::{OpenClaims, Tally};
 pub(super) use self::recent::Recent;
-use super::admission::{LONGEST_NAME, Reason};
+use super::admission::LONGEST_NAME;
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
 use crate::batch::TopicName;
@@ -29,6 +29,7 @@ use crate::config::BreakerPlan;
 use crate::iggy_wire::SendTo;
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
+use crate::status::delivery::{DestinationCounters, Reason};
 
 /// Identifies an entry of the destination table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,22 +51,6 @@ pub enum Standing {
     Refused(Reason),
     /// The entry is a placeholder for messages that have no destination.
     Nowhere,
-}
-
-/// The counters of a destination.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DestinationCounters {
-    /// The number of messages that were acked.
-    pub messages: u64,
-    /// The size of the records that were acked, in bytes.
-    pub bytes: u64,
-    /// The number of sends that were acked.
-    pub sends: u64,
-    /// The number of sends and topic creations that failed.
-    pub errors: u64,
-    /// How often the destination lost acked messages, which shows when it assigns an offset for a
-    /// second time.
-    pub lost_tails: u64,
 }
 
 /// The entry of one stream and topic in the destination table.

@@ -4,7 +4,7 @@
 
 mod steps;
 
-use super::admission::{Disposition, Reason, disposition};
+use super::admission::{Disposition, disposition};
 use super::dead_letter::{INVALID_PAYLOAD, WITHOUT_PAYLOAD};
 use super::partition::PartitionRequest;
 use super::producer::Producer;
@@ -16,6 +16,7 @@ use crate::batch::TopicName;
 use crate::config::{
     DeliveryPlan, Expectation, OnMissingDestination, PartitionBy, RoutingPlan, Transform,
 };
+use crate::status::delivery::Reason;
 
 /// The reason of the verdict for a message that a rule drops.
 const DROPPED_BY_RULE: &str = "rule";

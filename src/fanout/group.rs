@@ -10,11 +10,11 @@
 
 use hashbrown::HashMap;
 
-use super::admission::Reason;
 use super::destinations::DestId;
 use super::partition::PartitionRequest;
 use super::route::KeyChoice;
 use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
+use crate::status::delivery::Reason;
 
 /// The most spare buffers that are kept for reuse.
 const MAX_SPARE_BUFFERS: usize = 32;

@@ -21,11 +21,12 @@ pub(crate) use self::bound::{Choice, Intent};
 use self::bound::{Place, Shortcut, Target};
 pub(super) use self::pinned::PinnedRoutes;
 pub(super) use self::quick::{QuickResult, RecentDecisions};
-use super::admission::{Disposition, Reason, disposition, judge};
+use super::admission::{Disposition, disposition, judge};
 use super::destinations::{DestId, Destinations, Standing};
 use super::partition::{self, PartitionRequest};
 use crate::batch::TopicName;
 use crate::config::{AdmissionPlan, DeliveryPlan, KeyEncoding, OnMissingDestination};
+use crate::status::delivery::{Reason, RouteCounters};
 
 /// Gives routing the text of a row's columns, by column index.
 pub trait Columns {
@@ -113,19 +114,6 @@ pub struct RouteError {
     pub column: String,
     /// The configuration key that names the column.
     pub key: &'static str,
-}
-
-/// The number of messages with each unusual routing result, for metrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RouteCounters {
-    /// Messages that were not sent to their destination, indexed by [`Reason::index`].
-    pub rejected: [u64; Reason::ALL.len()],
-    /// Messages that named no destination and went to the default one.
-    pub unmatched_default: u64,
-    /// Messages that named no destination and were dropped.
-    pub unmatched_drop: u64,
-    /// Messages that named no destination and were held.
-    pub unmatched_error: u64,
 }
 
 /// Routes the rows of one source.

@@ -13,8 +13,7 @@ use twox_hash::XxHash3_128;
 
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, CheckpointFormat, Durable, Polled, Source, SourceError, SourceStatus,
-    Unsealed,
+    BatchId, CheckpointError, CheckpointFormat, Durable, Polled, Source, SourceError, Unsealed,
 };
 use crate::batch::Uuid;
 use crate::config::{RandomPlan, SourceMode};
@@ -23,6 +22,7 @@ use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
+use crate::status::report::SourceStatus;
 use crate::time::Millis;
 
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: "random", version: 1 };

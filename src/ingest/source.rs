@@ -21,10 +21,9 @@ use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
 use crate::ingest::iggy::evidence::Evidence;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
-use crate::status::files::FileStatus;
 use crate::status::problem::Problem;
 use crate::status::reason::Reason;
-use crate::status::slot::SlotStatus;
+use crate::status::report::SourceStatus;
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::template::AdviceTemplate;
 use crate::time::{Millis, Now};
@@ -247,34 +246,6 @@ pub(crate) enum Oversized {
     Announced { size: u32, since: Millis },
     /// It has arrived in a buffer of this many bytes, and is not appended yet.
     Received(u64),
-}
-
-/// The part of a routed feed's status that its source supplies.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SourceStatus {
-    /// The acked position, as text.
-    pub position: String,
-    /// The position on disk, as text.
-    pub durable_position: String,
-    /// The figures of a replication slot, if the source reads one.
-    pub slot: Option<SlotStatus>,
-    /// The figures of a source that reads files.
-    pub files: Option<FileStatus>,
-    /// The recorded gaps of a source without a slot, if it can have any.
-    pub gaps: Option<u64>,
-    /// The upstream messages that are not acked, if the source counts them.
-    pub lag_messages: Option<u64>,
-    /// The source in its present mode lets an operator give up a batch.
-    pub can_abandon: bool,
-    /// What upstream loses for as long as the source is stopped or stalled, as a clause.
-    pub loss_meanwhile: Option<&'static str>,
-}
-
-impl SourceStatus {
-    /// The recorded gaps, if the source can have any.
-    pub fn gap_count(&self) -> Option<u64> {
-        self.slot.as_ref().map(|slot| slot.gap_count).or(self.gaps)
-    }
 }
 
 /// Why a source cannot restart from a saved checkpoint.

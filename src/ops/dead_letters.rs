@@ -389,7 +389,7 @@ async fn show(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fanout::admission::Reason;
+    use crate::status::delivery::Reason;
 
     #[test]
     fn every_refusal_is_explained() {

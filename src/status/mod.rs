@@ -9,6 +9,7 @@ pub(crate) mod advice;
 pub(crate) mod bottleneck;
 pub(crate) mod cluster_names;
 pub(crate) mod dead_letters;
+pub(crate) mod delivery;
 pub(crate) mod failover;
 pub(crate) mod files;
 pub(crate) mod group;

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 use crate::config::rules::RuleSet;
-use crate::fanout::producer::{DestinationReport, Latency, ProducerCounters};
-use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
 use crate::statefile::Counters;
 use crate::statefile::control::StopCause;
@@ -16,7 +14,9 @@ use crate::statefile::routed::DeliveryCounters;
 use crate::status::advice::{Advice, AdviceNames, Advisor, has_step};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::dead_letters::LetterCount;
+use crate::status::delivery::{DestinationReport, Latency, ProducerCounters};
 use crate::status::failover::FailoverLoss;
+use crate::status::files::FileStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::losses::LossLedger;
 use crate::status::nodes::ClusterNodes;
@@ -24,6 +24,7 @@ use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reload::RESTART_REPEATS;
+use crate::status::slot::SlotStatus;
 use crate::status::template::{AdviceTemplate, ConditionAdvice};
 use crate::status::traffic::TrafficByCluster;
 use crate::status::{Condition, reason};
@@ -152,6 +153,34 @@ pub struct Stages {
     pub send: Latency,
     /// One save of the position.
     pub save: Latency,
+}
+
+/// The part of a routed feed's status that its source supplies.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SourceStatus {
+    /// The acked position, as text.
+    pub position: String,
+    /// The position on disk, as text.
+    pub durable_position: String,
+    /// The figures of a replication slot, if the source reads one.
+    pub slot: Option<SlotStatus>,
+    /// The figures of a source that reads files.
+    pub files: Option<FileStatus>,
+    /// The recorded gaps of a source without a slot, if it can have any.
+    pub gaps: Option<u64>,
+    /// The upstream messages that are not acked, if the source counts them.
+    pub lag_messages: Option<u64>,
+    /// The source in its present mode lets an operator give up a batch.
+    pub can_abandon: bool,
+    /// What upstream loses for as long as the source is stopped or stalled, as a clause.
+    pub loss_meanwhile: Option<&'static str>,
+}
+
+impl SourceStatus {
+    /// The recorded gaps, if the source can have any.
+    pub fn gap_count(&self) -> Option<u64> {
+        self.slot.as_ref().map(|slot| slot.gap_count).or(self.gaps)
+    }
 }
 
 /// The status of one routed feed.

@@ -13,10 +13,11 @@ use crate::config::rules::RuleValue;
 use crate::config::{
     DeliveryPlan, MqttFilter, OnMissingDestination, RouteTransform, Selector, Transform,
 };
-use crate::fanout::admission::{Reason, judge};
+use crate::fanout::admission::judge;
 use crate::fanout::partition::{self, PartitionRequest};
 use crate::fanout::rules::{RuleList, RuleMatcher, Undecided, ValueReader};
 use crate::fanout::transform::{MessageParts, TransformOutcome, UNREADABLE_PAYLOAD_REASON};
+use crate::status::delivery::Reason;
 
 /// Why a letter stays if a rule needs a value that the letter does not have.
 pub(crate) const VALUE_NOT_RECORDED: &str = "value_not_recorded";

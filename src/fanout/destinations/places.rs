@@ -3,7 +3,7 @@
 
 use super::{DestId, Destination, Destinations, Standing};
 use crate::batch::TopicName;
-use crate::fanout::admission::Reason;
+use crate::status::delivery::Reason;
 
 /// This many names, or `max_destinations` if that is more, can wait for a place in an entry of
 /// their own (I5). Further ones share an entry, whose messages cannot be sent in this run.

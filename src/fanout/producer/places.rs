@@ -15,9 +15,10 @@ use std::time::Duration;
 use super::{Notice, Producer, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::fanout::Failure;
-use crate::fanout::admission::{Disposition, Reason, disposition};
+use crate::fanout::admission::{Disposition, disposition};
 use crate::fanout::destinations::{DestId, Destination, Destinations};
 use crate::iggy_wire::{Reply, Request};
+use crate::status::delivery::Reason;
 use crate::time::Millis;
 
 /// A topic that this many lookups in a row have not found is deleted beyond doubt.

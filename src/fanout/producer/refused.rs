@@ -9,13 +9,14 @@ use super::Producer;
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
 use crate::fanout::admission::{
-    Disposition, Reason, dead_letter_headers, disposition, write_truncated_header,
+    Disposition, dead_letter_headers, disposition, write_truncated_header,
 };
 use crate::fanout::dead_letter::write_source;
 use crate::fanout::destinations::{DestId, Destination, Destinations};
 use crate::fanout::queues::Outside;
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
+use crate::status::delivery::Reason;
 use crate::status::outcomes::MessageOutcome;
 use crate::time::Millis;
 

@@ -1,85 +1,14 @@
 //! The producer's state as status and metrics show it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::notices::MessageLoss;
 use crate::batch::TopicName;
-use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::NO_DESTINATION;
-use crate::fanout::destinations::{
-    DestId, Destination, DestinationCounters, Destinations, Standing,
-};
+use crate::fanout::destinations::{DestId, Destination, Destinations, Standing};
 use crate::fanout::queues::PartitionQueues;
-use crate::fanout::route::RouteCounters;
 use crate::fanout::transform::UNREADABLE_PAYLOAD_REASON;
-
-/// The state of one destination, as status shows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DestinationReport {
-    /// The stream and topic.
-    pub topic: TopicName,
-    /// The topic's partition count, once it has been looked up.
-    pub partitions: Option<u32>,
-    /// The destination's state: `ready`, `preparing` until the topic is found, `idle` if only an
-    /// earlier run has used it, `deleted`, or the reason why its messages are held.
-    pub state: &'static str,
-    /// The state of the circuit breaker: `closed`, `open` or `half_open`.
-    pub breaker: &'static str,
-    /// The number of consecutive failed requests.
-    pub failures: u32,
-    /// How often the circuit breaker has opened.
-    pub trips: u64,
-    /// The number of message groups that are queued or being sent.
-    pub held_groups: u64,
-    /// The bytes of the message groups that are queued or being sent.
-    pub held_bytes: u64,
-    /// Delivery counters.
-    pub counters: DestinationCounters,
-    /// The latest error text.
-    pub last_error: Option<Arc<str>>,
-    /// Why an ack from this topic does not mean that the message is on disk.
-    pub not_durable: Option<String>,
-}
-
-/// Totals for metrics.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProducerCounters {
-    /// The number of messages that were acked.
-    pub routed: u64,
-    /// The number of admitted destinations.
-    pub destinations: u32,
-    /// The number of destinations whose circuit breaker is not closed.
-    pub circuits_open: u32,
-    /// Messages that were rejected or had no destination.
-    pub rejected: RouteCounters,
-    /// How long topic creation took.
-    pub created: Latency,
-    /// How often a destination lost messages that it had acked.
-    pub lost_tails: u64,
-}
-
-/// A histogram of durations.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Latency {
-    /// The number of samples in each bucket of [`Latency::BOUNDS_MS`]; the last is unbounded.
-    pub counts: [u64; Latency::BOUNDS_MS.len() + 1],
-    /// The sum of all samples.
-    pub sum: Duration,
-}
-
-impl Latency {
-    /// The upper bounds of the buckets, in milliseconds.
-    pub const BOUNDS_MS: [u64; 9] = [5, 10, 25, 50, 100, 250, 1_000, 5_000, 30_000];
-
-    /// Records a sample.
-    pub fn add(&mut self, took: Duration) {
-        let fits = |bound: &u64| took <= Duration::from_millis(*bound);
-        let place = Latency::BOUNDS_MS.iter().position(fits);
-        self.counts[place.unwrap_or(Latency::BOUNDS_MS.len())] += 1;
-        self.sum += took;
-    }
-}
+use crate::status::delivery::{DestinationReport, Reason};
 
 /// Why messages are not at their destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::notices::MessageLoss;
 use super::refresh::TopicRefresh;
-use super::{Latency, Notice, NoticeLog, ProducerRequest, Token};
+use super::{Notice, NoticeLog, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::commit::policy::{exponential_delay, shorten_by_jitter};
 use crate::config::{DeliveryPlan, RequireDurable};
@@ -18,6 +18,7 @@ use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, topic_option
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::{Reply, ServerError};
+use crate::status::delivery::Latency;
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.

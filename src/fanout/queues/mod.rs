@@ -30,7 +30,6 @@ use self::pending_batches::PendingBatches;
 use self::place::{PartitionAssignCtx, PartitionAssigner};
 use self::queue::{LastAck, MergedRecord, PartitionQueue, QueuedMessageGroup};
 use self::scheduler::QueueScheduler;
-use super::admission::Reason;
 use super::dead_letter::partition_of_letter;
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
@@ -40,6 +39,7 @@ use super::send_limit::{Resets, SendLimit};
 use crate::fanout::admission::Disposition;
 use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::iggy_wire::{BatchBuilder, Relay};
+use crate::status::delivery::Reason;
 use crate::time::Millis;
 
 /// Identifies one partition queue.

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use super::scan::MAX_JSON_DEPTH;
 use super::*;
 use crate::config::{Config, SystemSecrets};
-use crate::fanout::admission::Reason;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{Columns, Routed};
 use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::status::delivery::Reason;
 
 /// 2026-01-02T03:04:05.678901Z.
 const TIME: u64 = 1_767_323_045_678_901;

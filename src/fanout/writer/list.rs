@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 
 use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
-use crate::fanout::admission::{Disposition, Reason};
+use crate::fanout::admission::Disposition;
 use crate::fanout::dead_letter::{LetterReason, letter_header_bytes};
 use crate::fanout::destinations::{Claims, DestId};
 use crate::fanout::producer::Written;
@@ -13,6 +13,7 @@ use crate::fanout::transform::{
     MAX_INPUT_GROWTH_BYTES, ScanError, TransformedMessage, UnreadablePayload,
     max_messages_per_payload,
 };
+use crate::status::delivery::Reason;
 use crate::status::outcomes::Outcomes;
 
 /// The most messages that a list may have after the `split` transform.

@@ -3,7 +3,7 @@
 
 use super::describe::{describe_row, describe_with_destination};
 use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
-use crate::fanout::admission::{Disposition, Reason, disposition};
+use crate::fanout::admission::{Disposition, disposition};
 use crate::fanout::dead_letter::{
     LetterReason, NO_DESTINATION, write_origin, write_unencoded, write_untransformed,
 };
@@ -16,6 +16,7 @@ use crate::fanout::route::{BoundRoute, KeyChoice, Routed};
 use crate::fanout::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::build::encode_header;
+use crate::status::delivery::Reason;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 
 impl BatchWriter<'_> {

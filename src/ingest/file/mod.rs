@@ -38,13 +38,14 @@ use self::registry::Registry;
 use self::report::Reporter;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
-    Stop, Unsealed,
+    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, Stop,
+    Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::{FileFormat, FilePlan, SourceMode};
 use crate::fanout::route::BoundRoute;
 use crate::statefile::routed::Checkpoint;
+use crate::status::report::SourceStatus;
 use crate::time::Millis;
 
 /// The extra linger while more is to be read, which spaces out batches and saves.

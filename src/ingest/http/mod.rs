@@ -26,20 +26,20 @@ use self::body::Messages;
 use self::registry::{Registry, empty_checkpoint};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
-    Unsealed,
+    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, Stop, Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::SourceMode;
 use crate::config::budget::FEED_SHARE;
 use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
-use crate::fanout::admission::Reason;
 use crate::fanout::route::BoundRoute;
 use crate::fanout::transform::{ScanError, UnreadablePayload, max_messages_per_payload};
 use crate::fanout::writer::MessageListRefusal;
 use crate::statefile::routed::Checkpoint;
+use crate::status::delivery::Reason;
 use crate::status::reason;
+use crate::status::report::SourceStatus;
 use crate::time::Millis;
 
 /// What status shows in place of a position.

@@ -45,8 +45,8 @@ use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
 use super::iggy::fingerprint::fingerprint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
-    Stop, Unsealed,
+    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, Stop,
+    Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::batch::TopicName;
@@ -60,6 +60,7 @@ use crate::ingest::iggy::evidence::Evidence;
 use crate::pacing::Delivery;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
+use crate::status::report::SourceStatus;
 use crate::time::{Millis, Now};
 
 /// Whether the starting points that `initial_offset` gave are on disk.

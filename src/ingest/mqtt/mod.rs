@@ -39,14 +39,14 @@ use self::session::Session;
 pub(super) use self::session::first_checkpoint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
-    Unsealed,
+    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, Stop, Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::{MqttPlan, SourceMode};
 use crate::statefile::routed::Checkpoint;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
+use crate::status::report::SourceStatus;
 use crate::time::{Millis, UnixMicros};
 
 /// How long a stop waits for the broker to close the connection, which shows that it has read the

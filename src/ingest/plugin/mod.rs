@@ -26,8 +26,8 @@ use self::batch::Batch;
 use self::io::{PluginAnswer, PluginCall, PluginError, Session};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, CheckpointFormat, Durable, Input, Polled, Source, SourceError,
-    SourceStatus, Stop, Unsealed,
+    BatchId, CheckpointError, CheckpointFormat, Durable, Input, Polled, Source, SourceError, Stop,
+    Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::budget::FEED_SHARE;
@@ -37,6 +37,7 @@ use crate::pg_wire::Lsn;
 use crate::plugin_abi::{Message, Mode, Reply};
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
+use crate::status::report::SourceStatus;
 use crate::time::Millis;
 
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: "plugin", version: 1 };

@@ -25,12 +25,13 @@ use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::source::{
-    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
-    Stop, Unsealed,
+    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, Stop,
+    Unsealed,
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::statefile::routed::Checkpoint;
 use crate::status::outcomes::MessageOutcome;
+use crate::status::report::SourceStatus;
 use crate::time::{Millis, Timestamp};
 
 /// Rows of one poll. Dropped messages do not fill the batch, so bytes alone are no bound.

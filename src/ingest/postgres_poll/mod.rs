@@ -54,8 +54,7 @@ use super::postgres::columns::redact;
 use super::postgres::errors::disconnected;
 use super::postgres::finding::{Finding, Level};
 use super::source::{
-    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
-    Unsealed,
+    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, Stop, Unsealed,
 };
 use crate::batch::FeedId;
 use crate::config::{MAX_POLLED_TABLES, PollPlan, SourceMode, TableName};
@@ -64,9 +63,9 @@ use crate::pg_wire::frame::{HEADER, Messages};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{ServerError, data_row};
 use crate::statefile::routed::Checkpoint;
-use crate::status::Status;
 use crate::status::problem::Problem;
-use crate::status::reason;
+use crate::status::report::SourceStatus;
+use crate::status::{Status, reason};
 use crate::time::Millis;
 
 /// Bytes of the position text, as the state file limits it.

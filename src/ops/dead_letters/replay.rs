@@ -17,7 +17,6 @@ use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text, state};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::control::dead_letters::progress::{Progress, Sending, SentLetters, digest};
-use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer, RestoredMessage};
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
 use crate::iggy_client::admin::{AdminClient, ClusterAdmin, or_refusal};
@@ -26,6 +25,7 @@ use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
 use crate::status::dead_letters::{DISCARD, REPLAY, REPLAY_TO};
+use crate::status::delivery::Reason;
 use crate::time::Millis;
 
 /// Letters are collected up to this size, or [`POLL_COUNT`] of them, before they are sent.

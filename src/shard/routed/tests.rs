@@ -8,7 +8,7 @@ use crate::config::{self, SourceMode, SystemSecrets};
 use crate::fanout::producer::Producer;
 use crate::ingest::http::HttpEvent;
 use crate::ingest::io::{Action, SourceCtx};
-use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, SourceStatus, Unsealed};
+use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, Unsealed};
 use crate::ingest::worker_io::WorkerEvent;
 use crate::net::error::Place;
 use crate::shard::event::{Input, Output};
@@ -17,6 +17,7 @@ use crate::shard::pipeline::paths::Pacing;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::routed::Checkpoint;
 use crate::status::Condition;
+use crate::status::report::SourceStatus;
 
 impl RoutedFeed {
     pub fn source<T: Source>(&self) -> &T {

@@ -54,9 +54,7 @@ use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::relation::Domain;
 use crate::ingest::reset::ForgottenPosition;
-use crate::ingest::source::{
-    BatchId, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop, Unsealed,
-};
+use crate::ingest::source::{BatchId, Durable, Input, Polled, Source, SourceError, Stop, Unsealed};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::Sabotage;
@@ -66,6 +64,7 @@ use crate::statefile::routed::Checkpoint;
 use crate::statefile::snapshots::Snapshots as SavedSnapshots;
 use crate::status::advice::AdviceNames;
 use crate::status::reason;
+use crate::status::report::SourceStatus;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;

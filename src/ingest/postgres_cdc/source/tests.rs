@@ -536,7 +536,7 @@ fn the_row_to_decide_about_is_named_and_none_that_an_outage_holds() {
     };
     world.bring(0, &transaction(0x3900));
     let held = world.capture(0).producer().counters().rejected.rejected;
-    assert_eq!(held[crate::fanout::admission::Reason::CircuitOpen.index()], 1);
+    assert_eq!(held[crate::status::delivery::Reason::CircuitOpen.index()], 1);
     assert!(!said(&world).contains("waits"), "{}", said(&world));
     // As JSON it is six times as long.
     world.bring(0, &[begin(0x3a00), row(&vec![1; 12 << 20]), commit(0x3a00, 0x3a20)]);
