@@ -1,8 +1,6 @@
 //! Command output: results on standard output and errors on standard error, or both as one JSON
 //! object on standard output. A closed pipe is not an error.
 
-use std::io::Write as _;
-
 use serde_json::{Value, json};
 
 use super::{Exit, log_queue};
@@ -10,14 +8,7 @@ use crate::config::{ConfigError, ConfigErrors};
 use crate::ops::exit::{CommandError, CommandFailure};
 pub use crate::ops::finding::Class;
 use crate::ops::text::printable;
-pub use crate::ops::text::{complain, table, utc};
-
-/// Prints a result.
-pub fn out(text: &str) {
-    let mut stdout = std::io::stdout().lock();
-    // Ignore a closed pipe: the reader does not want the rest.
-    let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
-}
+pub use crate::ops::text::{complain, out, table, utc};
 
 /// Removes `--config` from the commands in `text` where it names the file that a command in this
 /// directory would find by itself.

@@ -1,4 +1,4 @@
-//! Formats tables and times for the results of commands, and writes lines to standard error.
+//! Formats tables and times for the results of commands, and prints lines.
 //!
 //! Names come from databases and brokers, so control characters are escaped before a terminal sees
 //! them.
@@ -6,6 +6,13 @@
 use std::io::Write as _;
 
 use crate::time::UnixMicros;
+
+/// Prints a result.
+pub fn out(text: &str) {
+    let mut stdout = std::io::stdout().lock();
+    // Ignore a closed pipe: the reader does not want the rest.
+    let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
+}
 
 /// Prints to standard error.
 pub fn complain(text: &str) {
