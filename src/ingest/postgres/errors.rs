@@ -10,6 +10,9 @@ use crate::pg_wire::{Lsn, ServerError};
 use crate::status::advice::toml_text;
 use crate::status::reason::{self, Reason};
 
+/// Part of the error with which a polling source rolls back rows that a trigger has rewritten.
+pub(crate) const REWRITTEN: &str = "tidegate_rewritten";
+
 /// A finding that prevents streaming. One that needs an operator becomes a reason of its own.
 pub(crate) fn refused(finding: Finding) -> SourceError {
     if finding.level == Level::Wait {

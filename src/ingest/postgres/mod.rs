@@ -6,6 +6,7 @@
 //! problem with the server or a table is a [`finding::Finding`], and [`errors`] decides whether a
 //! source retries after it or stops.
 
+pub(crate) mod catalog;
 pub(crate) mod columns;
 pub mod envelope;
 pub(crate) mod errors;

@@ -9,10 +9,8 @@ use std::cell::Cell;
 
 use hashbrown::HashMap;
 
+use super::catalog::{Claim, Claims, FactColumn, TableFact, table_key};
 use crate::config::{TableName, TableSelection};
-use crate::ingest::postgres_cdc::StreamError;
-use crate::ingest::postgres_cdc::lineage::{Claim, Claims};
-use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact, table_key};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::{like_array_of, of_type_name};
 use crate::pg_wire::pgoutput::RelationBody;
@@ -23,6 +21,49 @@ use crate::pg_wire::value::{
 /// The most relations per connection (I5). Beyond that the capture reconnects, and the server
 /// describes again the relations that are still in use.
 pub const MAX_RELATIONS: usize = 65_536;
+
+/// Why a table's description cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RelationError {
+    /// The connection has described too many relations.
+    #[error(
+        "more than {most} tables were described on one connection; reconnecting resets the count"
+    )]
+    TooManyRelations {
+        /// The bound.
+        most: usize,
+    },
+    /// A captured table was renamed to a name that is not configured, and has rows under it.
+    #[error(
+        "{was} was renamed to {table}, which `tables` does not name, and has a row in the \
+         transaction at {lsn}"
+    )]
+    Renamed {
+        /// The table's OID.
+        oid: u32,
+        /// Its name before.
+        was: String,
+        /// Its name now.
+        table: String,
+        /// The transaction.
+        lsn: Lsn,
+    },
+    /// Values arrive in binary form, and a table has a column whose type has no binary codec.
+    /// Reconnect with `binary` off and leave it off, because the WAL may hold such a column that
+    /// the catalog no longer has.
+    #[error(
+        "column {column:?} of {table} has type {type_oid}, of which no binary form is known; \
+         values are read as text from here on"
+    )]
+    NoBinaryForm {
+        /// The table.
+        table: String,
+        /// Its column.
+        column: String,
+        /// The type's OID.
+        type_oid: u32,
+    },
+}
 
 /// One description of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,18 +211,18 @@ impl Relations {
     /// Handles a Type message, which precedes the relations that use the type. An array type has
     /// its element's name with a leading underscore. A type without a schema is the builtin base
     /// type of a domain.
-    pub fn learn_type(&mut self, id: u32, schema: &str, name: &str) -> Result<(), StreamError> {
+    pub fn learn_type(&mut self, id: u32, schema: &str, name: &str) -> Result<(), RelationError> {
         let element = name.strip_prefix('_').filter(|_| !schema.is_empty());
         self.arrays.extend(element.and_then(like_array_of).map(|like| (id, like)));
         self.bases.extend(of_type_name(name).filter(|_| schema.is_empty()).map(|base| (id, base)));
         match self.arrays.len().max(self.bases.len()) > MAX_RELATIONS {
-            true => Err(StreamError::TooManyRelations { most: MAX_RELATIONS }),
+            true => Err(RelationError::TooManyRelations { most: MAX_RELATIONS }),
             false => Ok(()),
         }
     }
 
     /// Handles a Relation message. `binary` is true if its values arrive in binary form.
-    pub fn learn(&mut self, body: &RelationBody<'_>, binary: bool) -> Result<(), StreamError> {
+    pub fn learn(&mut self, body: &RelationBody<'_>, binary: bool) -> Result<(), RelationError> {
         let schema = if body.namespace.is_empty() { "pg_catalog" } else { body.namespace };
         let row_key = self.row_key(schema, body);
         self.described = Some(body.id);
@@ -251,7 +292,7 @@ impl Relations {
         name: &str,
         identity: u8,
         columns: impl Iterator<Item = ColumnDraft<'a>> + Clone,
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), RelationError> {
         let known = self.places.get(&oid).copied();
         if let Some(known) = known.and_then(|place| self.known.get(place)) {
             let same = known.schema == schema
@@ -263,7 +304,7 @@ impl Relations {
                 return Ok(());
             }
         } else if self.known.len() >= MAX_RELATIONS {
-            return Err(StreamError::TooManyRelations { most: MAX_RELATIONS });
+            return Err(RelationError::TooManyRelations { most: MAX_RELATIONS });
         }
         let version = self.next_version;
         self.next_version = version.checked_add(1).unwrap_or(1);
@@ -399,22 +440,22 @@ impl Relation {
 
     /// Whether a row committed at `lsn` is delivered although this name is not configured. Fails if
     /// an operator has to decide.
-    pub fn is_owed(&self, lsn: Lsn) -> Result<bool, StreamError> {
+    pub fn is_owed(&self, lsn: Lsn) -> Result<bool, RelationError> {
         match self.claim.as_ref().filter(|claim| lsn >= claim.since) {
             Some(claim) if lsn <= claim.as_of => Ok(true),
             Some(claim) if claim.holds => {
                 let was = claim.table.to_string();
                 let table = self.table.clone();
-                Err(StreamError::Renamed { oid: self.oid, was, table, lsn })
+                Err(RelationError::Renamed { oid: self.oid, was, table, lsn })
             }
             _ => Ok(false),
         }
     }
 
-    fn check_binary(&self) -> Result<(), StreamError> {
+    fn check_binary(&self) -> Result<(), RelationError> {
         match self.columns.iter().find(|column| !has_binary_codec(column.type_oid)) {
             None => Ok(()),
-            Some(column) => Err(StreamError::NoBinaryForm {
+            Some(column) => Err(RelationError::NoBinaryForm {
                 table: self.table.clone(),
                 column: column.name.clone(),
                 type_oid: column.type_oid,

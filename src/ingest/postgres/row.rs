@@ -3,9 +3,11 @@
 
 use super::relation::Relation;
 use crate::fanout::route::Columns;
-use crate::ingest::postgres_cdc::position::{Position, Unfinished};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple};
+
+/// Set in the number of a snapshot row, so that its id differs from that of every change.
+pub(crate) const ORDINAL_FLAG: u64 = 1 << 61;
 
 /// The transaction a row belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,20 +19,6 @@ pub struct TxHead {
     pub final_lsn: Lsn,
     /// The commit time, in microseconds since the Unix epoch.
     pub commit_time_us: i64,
-}
-
-impl TxHead {
-    /// The position that the capture reaches when the rows of this transaction are acked up to and
-    /// including the one with the index `ordinal`.
-    pub fn position_after(&self, end_lsn: Lsn, ordinal: u64, config_hash: u64) -> Position {
-        let unfinished = Unfinished {
-            final_lsn: self.final_lsn,
-            xid: self.xid,
-            ordinal: ordinal.saturating_add(1),
-            config_hash,
-        };
-        Position { end_lsn, unfinished: Some(unfinished) }
-    }
 }
 
 /// The operation on a row.
@@ -89,7 +77,7 @@ impl<'a> Row<'_, 'a> {
     /// Whether a table snapshot read the row. Its `tx` then holds the LSN and the time of the
     /// snapshot watermark, which marks the row's chunk in the WAL.
     pub(crate) fn is_from_table_snapshot(&self) -> bool {
-        self.ordinal & crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG != 0
+        self.ordinal & ORDINAL_FLAG != 0
     }
 
     /// A column's value for routing and payloads. It comes from the new row, or from the old row

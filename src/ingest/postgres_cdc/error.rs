@@ -1,6 +1,8 @@
 //! Errors that end a replication stream.
 
 use super::spill::SpillError;
+use crate::ingest::postgres::columns::redact::WITHHELD_TEXT_NOTICE;
+use crate::ingest::postgres::relation::RelationError;
 use crate::pg_wire::pgoutput::DecodeError;
 use crate::pg_wire::test_decoding::LineError;
 use crate::pg_wire::{Lsn, PgWireError};
@@ -86,14 +88,6 @@ pub enum StreamError {
         /// The transaction.
         lsn: Lsn,
     },
-    /// The connection has described too many relations.
-    #[error(
-        "more than {most} tables were described on one connection; reconnecting resets the count"
-    )]
-    TooManyRelations {
-        /// The bound.
-        most: usize,
-    },
     /// The slot decodes two-phase transactions at their PREPARE.
     #[error(
         "prepared transaction {gid:?} at {start}: slot has two_phase on, expected off; recreate \
@@ -105,47 +99,29 @@ pub enum StreamError {
         /// Its position.
         start: Lsn,
     },
-    /// A captured table was renamed to a name that is not configured, and has rows under it.
-    #[error(
-        "{was} was renamed to {table}, which `tables` does not name, and has a row in the \
-         transaction at {lsn}"
-    )]
-    Renamed {
-        /// The table's OID.
-        oid: u32,
-        /// Its name before.
-        was: String,
-        /// Its name now.
-        table: String,
-        /// The transaction.
-        lsn: Lsn,
-    },
-    /// Values arrive in binary form, and a table has a column whose type has no binary codec.
-    /// Reconnect with `binary` off and leave it off, because the WAL may hold such a column that
-    /// the catalog no longer has.
-    #[error(
-        "column {column:?} of {table} has type {type_oid}, of which no binary form is known; \
-         values are read as text from here on"
-    )]
-    NoBinaryForm {
-        /// The table.
-        table: String,
-        /// Its column.
-        column: String,
-        /// The type's OID.
-        type_oid: u32,
-    },
+    /// A table's description cannot be used.
+    #[error(transparent)]
+    Relation(#[from] RelationError),
     /// Open transactions cannot be kept.
     #[error(transparent)]
     Spill(#[from] SpillError),
 }
 
 impl StreamError {
+    /// Removes the quoted test_decoding line, because it may contain the value of an excluded
+    /// column.
+    pub(crate) fn redacted(mut self) -> StreamError {
+        if let StreamError::Line { error, .. } = &mut self {
+            WITHHELD_TEXT_NOTICE.clone_into(&mut error.seen);
+        }
+        self
+    }
+
     /// Whether a new connection may get past the error. Other errors recur until an operator acts.
     pub fn is_transient(&self) -> bool {
         match self {
             StreamError::TwoPhase { .. }
-            | StreamError::Renamed { .. }
+            | StreamError::Relation(RelationError::Renamed { .. })
             | StreamError::NoXid { .. }
             | StreamError::NoCommitTime { .. } => false,
             StreamError::Spill(error) => matches!(error, SpillError::Damaged { .. }),

@@ -11,42 +11,13 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::schemas::{MAX_TABLES, SchemaInventory};
-use super::test_decoding::TableFact;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, TableSelection};
+use crate::ingest::postgres::catalog::{Claim, Claims, TableFact};
 use crate::pg_wire::Lsn;
 
 /// The most tables remembered besides the configured ones (I5). The oldest are evicted.
 pub const MAX_FORMER: usize = 256;
-
-/// How a table's rows are handled while it has a name that is not configured.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// The configured name, by which the rows are routed.
-    pub table: TableName,
-    /// Commits before this LSN predate the table's capture.
-    pub since: Lsn,
-    /// The table had the configured name at this LSN, so commits up to it are delivered.
-    pub as_of: Lsn,
-    /// Whether later commits stop the capture. Otherwise they are skipped.
-    pub holds: bool,
-}
-
-impl Claim {
-    /// The claim of a table that is not known to regain its name.
-    pub fn lost(table: TableName) -> Claim {
-        Claim { table, since: Lsn::INVALID, as_of: Lsn::INVALID, holds: true }
-    }
-}
-
-/// All claims of a connection.
-#[derive(Debug, Default)]
-pub struct Claims {
-    /// The claims by OID, for a decoder that reports OIDs.
-    pub by_oid: HashMap<u32, Claim>,
-    /// The claims by former name, for a decoder that reports only names.
-    pub by_name: HashMap<TableName, Claim>,
-}
 
 impl Claims {
     /// Builds the claims from `known`, as updated by `reconcile` with these `facts`.

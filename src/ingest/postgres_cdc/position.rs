@@ -9,6 +9,7 @@
 
 use twox_hash::XxHash3_64;
 
+use crate::ingest::postgres::row::TxHead;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::Fork;
 
@@ -63,6 +64,20 @@ impl Position {
         let same =
             |u: &Unfinished| (u.final_lsn, u.xid, u.config_hash) == (final_lsn, xid, config_hash);
         self.unfinished.filter(same).map_or(0, |unfinished| unfinished.ordinal)
+    }
+}
+
+impl TxHead {
+    /// The position that the capture reaches when the rows of this transaction are acked up to and
+    /// including the one with the index `ordinal`.
+    pub fn position_after(&self, end_lsn: Lsn, ordinal: u64, config_hash: u64) -> Position {
+        let unfinished = Unfinished {
+            final_lsn: self.final_lsn,
+            xid: self.xid,
+            ordinal: ordinal.saturating_add(1),
+            config_hash,
+        };
+        Position { end_lsn, unfinished: Some(unfinished) }
     }
 }
 

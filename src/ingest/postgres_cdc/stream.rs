@@ -18,12 +18,12 @@ use std::ops::Range;
 
 use super::StreamError;
 use super::filter::{Numbered, RowFilter};
-use super::lineage::Claims;
 use super::position::Position;
 use super::spill::{Replay, ReplayStep, Spool};
-use super::test_decoding::{Lines, TableFact};
+use super::test_decoding::Lines;
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, TableSelection};
+use crate::ingest::postgres::catalog::{Claims, TableFact};
 use crate::ingest::postgres::relation::{Domain, Relations};
 use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 use crate::pg_wire::pgoutput::{self, LogicalMessageHeader, Message, OldKind, RelationIds, Tuple};

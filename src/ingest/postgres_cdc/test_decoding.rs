@@ -7,41 +7,13 @@
 use hashbrown::HashMap;
 
 use super::StreamError;
-use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
+use crate::ingest::postgres::catalog::{FactColumn, TableFact, table_key};
+use crate::ingest::postgres::relation::{ColumnDraft, Relation, RelationError, Relations};
 use crate::ingest::postgres::row::Op;
 use crate::pg_wire::pgoutput::{Full, OldKind, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
 use crate::pg_wire::{Lsn, oid};
 use crate::time::days_from_civil;
-
-/// A table's definition, as setup read it from the catalog.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TableFact {
-    /// Schema, without quotes.
-    pub schema: String,
-    /// Name, without quotes.
-    pub name: String,
-    /// The table's OID, or 0 if it is unknown.
-    pub oid: u32,
-    /// The end of the WAL when the definition was read.
-    pub as_of: Lsn,
-    /// REPLICA IDENTITY FULL.
-    pub full: bool,
-    /// The columns in table order.
-    pub columns: Vec<FactColumn>,
-}
-
-/// A column of a [`TableFact`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FactColumn {
-    /// Name, without quotes.
-    pub name: String,
-    /// Type as `format_type` writes it without a modifier.
-    pub type_name: String,
-    /// Part of the replica identity. With REPLICA IDENTITY FULL, part of the primary key if the
-    /// table has one.
-    pub key: bool,
-}
 
 /// The definitions of all tables that have appeared in the stream.
 #[derive(Debug, Default)]
@@ -188,7 +160,7 @@ impl Lines {
 }
 
 impl LineTable {
-    fn define(&self, relations: &mut Relations) -> Result<(), StreamError> {
+    fn define(&self, relations: &mut Relations) -> Result<(), RelationError> {
         let columns = self.columns.iter().map(|column| ColumnDraft {
             name: &column.name,
             // Other types that are not builtin are rendered as text, so their OID does not matter.
@@ -263,10 +235,6 @@ impl LineTable {
         }
         Ok(())
     }
-}
-
-pub(crate) fn table_key(schema: &str, name: &str) -> String {
-    format!("{schema}\0{name}")
 }
 
 /// Parses `COMMIT 5 (at 2024-01-02 03:04:05.678901+00)` into µs since the Unix epoch.

@@ -10,6 +10,7 @@ use crate::config::PollPlan;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnError, PgConnId, PgEvent};
 use crate::ingest::pg_session::Session;
+use crate::ingest::postgres::errors::REWRITTEN;
 use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 
@@ -136,7 +137,7 @@ impl Committer {
 
 /// Rows that stay without an error would be sent again for ever, so that is a failure too.
 fn outcome(answer: Result<Vec<Rows>, ServerError>) -> Result<(), String> {
-    let answer = answer.map_err(|error| match error.server_text().contains(sql::REWRITTEN) {
+    let answer = answer.map_err(|error| match error.server_text().contains(REWRITTEN) {
         true => "a trigger or rule rewrote a row and left it \
             undeleted or unprocessed, so the statement was rolled back"
             .to_owned(),

@@ -6,6 +6,7 @@ use super::catalog::{CatalogColumn, PolledLayout};
 use super::key::CursorKey;
 use super::settings;
 use crate::config::{PollPlan, QueryToken, TableName};
+use crate::ingest::postgres::errors::REWRITTEN;
 use crate::pg_wire::data_row::Values;
 use crate::pg_wire::query::{self, quote_identifier, quote_literal};
 use crate::time::UnixMicros;
@@ -16,8 +17,6 @@ const PAGE_PORTAL: &str = "page";
 /// avoided then looks costly enough to be compiled, so that is disabled too.
 const NO_SORT: &str =
     "SELECT WHERE set_config('enable_sort', 'off', true) || set_config('jit', 'off', true) = ''";
-/// Part of the error with which a [`commit`] rolls back rows that a trigger has rewritten.
-pub(crate) const REWRITTEN: &str = "tidegate_rewritten";
 /// The row version of `t` is written by this transaction or one of its subtransactions.
 const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
      THEN txid_status(txid_current_if_assigned() - age(t.xmin)) = 'in progress' END";

@@ -2,12 +2,12 @@
 
 use crate::config::ColumnRules;
 use crate::ingest::pg_io::PgEvent;
-use crate::ingest::postgres::errors::change_lsn;
-use crate::ingest::postgres_cdc::StreamError;
-use crate::ingest::postgres_poll::sql::REWRITTEN;
+use crate::ingest::postgres::errors::{REWRITTEN, change_lsn};
 use crate::pg_wire::ServerError;
 
-const WITHHELD_TEXT_NOTICE: &str = "the text is withheld because it may quote an excluded column";
+/// Replaces a text that may quote a row.
+pub(crate) const WITHHELD_TEXT_NOTICE: &str =
+    "the text is withheld because it may quote an excluded column";
 
 /// The SQLSTATE classes whose messages describe the session, the statement or the server, and are
 /// safe to show. Other classes, such as constraint violations, may quote data.
@@ -45,13 +45,4 @@ fn redact_server_error(ServerError(error): &mut ServerError, is_of_stream: bool)
     error.detail = None;
     error.hint = None;
     error.where_ = change.filter(|_| is_of_stream);
-}
-
-/// Removes the quoted test_decoding line from an error of the replication stream, because the line
-/// may contain the value of an excluded column.
-pub(crate) fn redact_stream_error(mut error: StreamError) -> StreamError {
-    if let StreamError::Line { error, .. } = &mut error {
-        WITHHELD_TEXT_NOTICE.clone_into(&mut error.seen);
-    }
-    error
 }

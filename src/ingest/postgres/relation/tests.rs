@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::config::TableSelection;
-use crate::ingest::postgres_cdc::test_decoding::FactColumn;
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::pgoutput::{self, Message};
 
@@ -124,7 +123,7 @@ fn endless_new_tables_end_the_connection_and_not_the_memory() {
         define(&mut relations, oid, "t", &[]);
     }
     let more = relations.define(u32::MAX, "public", "t", b'd', std::iter::empty());
-    assert!(matches!(more, Err(StreamError::TooManyRelations { .. })));
+    assert!(matches!(more, Err(RelationError::TooManyRelations { .. })));
     define(&mut relations, 5, "known ones still change", &[]);
 }
 

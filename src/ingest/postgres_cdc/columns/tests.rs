@@ -304,5 +304,5 @@ fn errors_about_data_lose_their_text() {
     let error = test_decoding::parse(b"no line has a secret").unwrap_err();
     let error = StreamError::Line { start: Lsn(1), error };
     assert!(error.to_string().contains("secret"));
-    assert!(!redact::redact_stream_error(error).to_string().contains("secret"));
+    assert!(!error.redacted().to_string().contains("secret"));
 }

@@ -9,11 +9,11 @@ use serde::de::DeserializeOwned;
 
 use super::TableOwner;
 use crate::config::TableName;
+use crate::ingest::postgres::catalog::{FactColumn, TableFact};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::relation::Domain;
 use crate::ingest::postgres::service::ManagedService;
 use crate::ingest::postgres_cdc::deferrable_key::DeferrableKey;
-use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 

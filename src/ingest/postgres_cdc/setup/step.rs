@@ -9,9 +9,9 @@ use crate::config::{
     CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName,
     TableSelection,
 };
+use crate::ingest::postgres::catalog::TableFact;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::position::Timelines;
-use crate::ingest::postgres_cdc::test_decoding::TableFact;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::publication_list;
 

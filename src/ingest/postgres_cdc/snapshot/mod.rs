@@ -23,6 +23,3 @@ pub(super) mod window;
 
 /// The prefix of the logical messages that serve as watermarks.
 pub(crate) const PREFIX: &str = "tidegate.snapshot";
-
-/// Set in the number of a snapshot row, so that its id differs from that of every change.
-pub(crate) const ORDINAL_FLAG: u64 = 1 << 61;

@@ -1,8 +1,8 @@
 //! Maps the errors of Postgres and of its replication stream to the feed's policy: retry, or stop.
 
-use crate::ingest::postgres::columns::redact;
 use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres::relation::RelationError;
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
 use crate::ingest::postgres_cdc::setup::{Poison, of_encoding_error, of_lasting_error};
@@ -61,10 +61,11 @@ impl StreamErrorClassifier {
         skip: SkipTarget,
     ) -> SourceError {
         let detail = match self.must_redact_values {
-            true => redact::redact_stream_error(error.clone()).to_string(),
+            true => error.clone().redacted().to_string(),
             false => error.to_string(),
         };
-        self.needs_text_format |= matches!(error, StreamError::NoBinaryForm { .. });
+        self.needs_text_format |=
+            matches!(error, StreamError::Relation(RelationError::NoBinaryForm { .. }));
         match error {
             _ if error.is_transient() => {
                 match self.recurring_error_counter.count_decoding_error(&detail, at, skip) {

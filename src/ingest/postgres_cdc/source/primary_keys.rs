@@ -3,11 +3,11 @@
 //! server describes such a table, its rows therefore wait for a query of the catalog.
 
 use super::{CaptureResult, QueryResult};
+use crate::ingest::postgres::catalog::FactColumn;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::Stream;
 use crate::ingest::postgres_cdc::setup::facts::{Record, records};
 use crate::ingest::postgres_cdc::snapshot::window::Visibility;
-use crate::ingest::postgres_cdc::test_decoding::FactColumn;
 use crate::ingest::source::SourceError;
 use crate::status::reason;
 

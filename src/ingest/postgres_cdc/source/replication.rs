@@ -19,6 +19,7 @@ use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgCommand;
 use crate::ingest::postgres::errors::change_lsn;
+use crate::ingest::postgres::relation::RelationError;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::shapes::Shapes;
 use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
@@ -239,7 +240,9 @@ impl CaptureStream {
         match error {
             StreamReadError::Row(error) => error,
             StreamReadError::Stream(error) => {
-                if let StreamError::Renamed { oid, table, was, lsn } = &error {
+                if let StreamError::Relation(RelationError::Renamed { oid, table, was, lsn }) =
+                    &error
+                {
                     self.saved_slot_state.add_known_tables(&mut self.encoder.unsaved_new_tables);
                     if let Some(retry) =
                         self.saved_slot_state.retry_if_table_left_schema(*oid, was, table, *lsn)

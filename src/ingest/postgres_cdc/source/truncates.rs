@@ -11,10 +11,10 @@ use super::encoder::RowEncoder;
 use super::sessions::{CaptureQueryPurpose, CaptureSession};
 use crate::config::TableName;
 use crate::ingest::io::SourceCtx;
-use crate::ingest::postgres::row::TxHead;
+use crate::ingest::postgres::row::{ORDINAL_FLAG, TxHead};
 use crate::ingest::postgres_cdc::migrations::Migrations;
 use crate::ingest::postgres_cdc::setup::facts::records;
-use crate::ingest::postgres_cdc::snapshot::{ORDINAL_FLAG, sql};
+use crate::ingest::postgres_cdc::snapshot::sql;
 use crate::ingest::source::{BatchId, SourceError};
 use crate::pg_wire::Lsn;
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use super::*;
 use crate::config::{TableName, TableSelection};
+use crate::ingest::postgres::relation::RelationError;
 use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::position::Unfinished;
 use crate::ingest::postgres_cdc::wire;
@@ -411,7 +412,9 @@ fn a_type_without_a_binary_form_ends_a_binary_connection() {
     let mut stream = Stream::new(binary, Position::default());
     assert!(stream.message(&wire::data(Lsn(9), &describe(23))).is_ok());
     let error = stream.message(&wire::data(Lsn(9), &describe(869))).unwrap_err();
-    assert!(matches!(&error, StreamError::NoBinaryForm { column, .. } if column == "ip"));
+    assert!(
+        matches!(&error, StreamError::Relation(RelationError::NoBinaryForm { column, .. }) if column == "ip")
+    );
     assert!(error.is_transient() && error.to_string().contains("public.t"), "{error}");
     stream.restart(Position::default(), HASH, false, Vec::new());
     assert!(stream.message(&wire::data(Lsn(9), &describe(869))).is_ok());

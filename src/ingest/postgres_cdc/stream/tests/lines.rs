@@ -1,7 +1,7 @@
 //! Lines of test_decoding.
 
 use super::*;
-use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
+use crate::ingest::postgres::catalog::{FactColumn, TableFact};
 
 fn lines_options() -> StreamSettings {
     StreamSettings { decoder: Decoder::TestDecoding, ..options() }
