@@ -143,14 +143,14 @@ async fn suggest_topic(cluster: &AdminClient, written: &str) -> Option<String> {
 async fn find_stream(cluster: &AdminClient, name: &str) -> Result<Arc<str>, CommandFailure> {
     let stream: Arc<str> = name.into();
     if is_valid_name(name) {
-        match cluster.ask(Request::Stream { stream: stream.clone() }).await {
+        match cluster.call(&Request::Stream { stream: stream.clone() }).await {
             Ok(Reply::Stream(None)) => {}
             Err(error) if error.is_not_found() => {}
             Err(error) if error.is_unavailable() => return Err((Exit::Peer, error.to_string())),
             _ => return Ok(stream),
         }
     }
-    let streams = match cluster.ask(Request::Streams).await {
+    let streams = match cluster.call(&Request::Streams).await {
         Ok(Reply::Streams(streams)) => streams,
         _ => Vec::new(),
     };
@@ -178,7 +178,7 @@ impl TopicListing {
         let unexpected = || AdminError::unexpected_reply(cluster.key());
         let streams: Vec<Arc<str>> = match stream {
             Some(stream) => vec![find_stream(cluster, stream).await?],
-            None => match cluster.ask(Request::Streams).await {
+            None => match cluster.call(&Request::Streams).await {
                 Ok(Reply::Streams(all)) => all.into_iter().map(|info| info.name.into()).collect(),
                 other => {
                     let grant = "read_streams, or else name one stream with --stream";
@@ -187,7 +187,7 @@ impl TopicListing {
             },
         };
         let lists = try_side_by_side(&streams, async |stream| {
-            match cluster.ask(Request::Topics { stream: stream.clone() }).await {
+            match cluster.call(&Request::Topics { stream: stream.clone() }).await {
                 Ok(Reply::Topics(topics)) => Ok(topics),
                 Err(error) if error.is_not_found() => Ok(Vec::new()),
                 other => Err(other.err().unwrap_or_else(unexpected)),

@@ -74,7 +74,7 @@ pub(crate) async fn oldest_survivor(
     let Some(oldest_topic) = oldest_topic else { return Ok(None) };
     let streams = BTreeSet::from_iter(originals.map(|name| name.stream.clone()));
     let creation_times = try_side_by_side(streams, async |stream| {
-        Ok(match or_refusal(cluster.ask(Request::Stream { stream }).await)? {
+        Ok(match or_refusal(cluster.call(&Request::Stream { stream }).await)? {
             Ok(Reply::Stream(Some(info))) => info.created_at,
             _ => oldest_topic,
         })

@@ -34,7 +34,7 @@ pub(crate) async fn inspect(
     // A node with nothing to show must still be asked something, or it would never be silent.
     if (inspection.asks_roster || known.topics.is_empty())
         && let Some(Reply::Cluster(roster)) =
-            unless_refused(node.ask(Request::ClusterMetadata).await)?
+            unless_refused(node.call(&Request::ClusterMetadata).await)?
     {
         found.roster = roster;
     }
@@ -132,7 +132,7 @@ impl StreamInScope<'_> {
             named.len() > 1 && listed_count.unwrap_or(0) <= named.len() * LISTED_TOPICS_PER_LOOKUP;
         let listing = Request::Topics { stream: stream.clone() };
         if (is_listing_cheaper || scope.stream_patterns().any(|it| it.matches(stream)))
-            && let Some(Reply::Topics(rows)) = unless_refused(node.ask(listing).await)?
+            && let Some(Reply::Topics(rows)) = unless_refused(node.call(&listing).await)?
         {
             changes.listed_count = Some(rows.len());
             for row in rows {

@@ -146,15 +146,10 @@ pub(crate) trait ClusterAdmin {
         self.repeat(async || self.attempt(call).await).await
     }
 
-    /// Like `call`, for a request that is not kept.
-    async fn ask(&self, request: Request) -> Result<Reply, AdminError> {
-        self.call(&request).await
-    }
-
     /// Looks up a topic. Returns `None` if the topic or its stream does not exist.
     async fn topic(&self, name: &TopicName) -> Result<Option<TopicInfo>, AdminError> {
         let TopicName { stream, topic } = name.clone();
-        match self.ask(Request::Topic { stream, topic }).await {
+        match self.call(&Request::Topic { stream, topic }).await {
             Ok(Reply::Topic(info)) => Ok(info),
             Ok(_) => Err(AdminError::unexpected_reply(self.key())),
             Err(error) if error.is_not_found() => Ok(None),
@@ -267,7 +262,7 @@ impl AdminClient {
     /// not done so before.
     pub async fn dialect(&self) -> Result<Dialect, AdminError> {
         if self.link.server_dialect().is_none() {
-            self.ask(Request::Ping).await?;
+            self.call(&Request::Ping).await?;
         }
         Ok(self.link.server_dialect().unwrap_or_default())
     }
@@ -286,7 +281,7 @@ impl AdminClient {
     pub async fn nodes(&self) -> Result<&Nodes, AdminError> {
         match self.nodes.get() {
             Some(nodes) => Ok(nodes),
-            None => self.remember_nodes(self.ask(Request::ClusterMetadata).await),
+            None => self.remember_nodes(self.call(&Request::ClusterMetadata).await),
         }
     }
 

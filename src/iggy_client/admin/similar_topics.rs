@@ -22,7 +22,7 @@ pub(crate) async fn similar_topics(
     if missing.is_empty() {
         return similar;
     }
-    let streams = match cluster.ask(Request::Streams).await {
+    let streams = match cluster.call(&Request::Streams).await {
         Ok(Reply::Streams(streams)) => streams,
         _ => Vec::new(),
     };
@@ -35,7 +35,7 @@ pub(crate) async fn similar_topics(
         by_stream.entry(stream.unwrap_or(&name.stream)).or_default().push(name);
     }
     for (stream, names) in by_stream {
-        let listed = cluster.ask(Request::Topics { stream: Arc::from(stream) }).await;
+        let listed = cluster.call(&Request::Topics { stream: Arc::from(stream) }).await;
         let Ok(Reply::Topics(topics)) = listed else { continue };
         let topics = Vec::from_iter(topics.iter().map(|topic| &*topic.name));
         for name in names {

@@ -39,7 +39,7 @@ pub(super) async fn patterns(
         selection.patterns.iter().map(|entry| &entry.pattern).collect();
     unmatched.retain(|pattern| !known.iter().any(|name| pattern.matches(name)));
     if !unmatched.is_empty()
-        && let Ok(Reply::Streams(streams)) = up.ask(Request::Streams).await
+        && let Ok(Reply::Streams(streams)) = up.call(&Request::Streams).await
     {
         unmatched.retain(|pattern| {
             *pattern.text().topic != *"*"

@@ -308,7 +308,7 @@ impl LetterReplay<'_> {
                         catalogue: catalogue.as_ref(),
                     };
                     let request = ensure.request_for(Millis(0), &recipe, plan);
-                    let reply = or_refusal(self.cluster.ask(request).await).map_err(peer)?;
+                    let reply = or_refusal(self.cluster.call(&request).await).map_err(peer)?;
                     let reply = reply.map_err(|error| crate::fanout::Failure::Refused(error.code));
                     match ensure.answer(Millis(0), &recipe, reply) {
                         Outcome::Next => {}

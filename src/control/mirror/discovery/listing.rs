@@ -136,7 +136,7 @@ impl TopicListing {
             named_streams(&self.selection).into_iter().map(Arc::from).collect();
         if self.selection.patterns.iter().any(|include| include.pattern.stream.literal().is_none())
         {
-            match upstream.ask(Request::Streams).await {
+            match upstream.call(&Request::Streams).await {
                 Ok(Reply::Streams(streams)) => {
                     due.extend(self.handle_streams(&streams, upstream.connection()));
                 }
@@ -149,7 +149,7 @@ impl TopicListing {
             {
                 return Ok((topics.clone(), connection));
             }
-            match upstream.ask(Request::Topics { stream: stream.clone() }).await? {
+            match upstream.call(&Request::Topics { stream: stream.clone() }).await? {
                 Reply::Topics(topics) => Ok((topics, upstream.connection())),
                 _ => Err(unexpected()),
             }

@@ -145,7 +145,7 @@ impl Check<'_> {
         if !self.may_change() {
             return Ok(());
         }
-        match down.ask(Request::CreateStream { stream: stream.into() }).await {
+        match down.call(&Request::CreateStream { stream: stream.into() }).await {
             Ok(_) => {
                 tracing::info!(source = &*self.plan.key, "created the empty stream {stream:?}")
             }
@@ -294,7 +294,7 @@ async fn selected_streams(
         }
         None => vec![Request::Streams],
     };
-    let streams = try_side_by_side(requests, async |request| match cluster.ask(request).await {
+    let streams = try_side_by_side(requests, async |request| match cluster.call(&request).await {
         Ok(Reply::Streams(all)) => Ok(all),
         Ok(Reply::Stream(one)) => Ok(Vec::from_iter(one)),
         Ok(_) => Err(AdminError::unexpected_reply(cluster.key())),

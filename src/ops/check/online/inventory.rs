@@ -330,7 +330,7 @@ async fn untrusted_nodes(
     client: &AdminClient,
     cluster: &ClusterPlan,
 ) -> Vec<(String, Option<ConnFailure>)> {
-    let roster = match client.ask(Request::ClusterMetadata).await {
+    let roster = match client.call(&Request::ClusterMetadata).await {
         Ok(Reply::Cluster(roster)) if roster.len() > 1 => roster,
         _ => return Vec::new(),
     };
@@ -356,7 +356,7 @@ impl ClusterAnswers {
     ) -> Result<(), AdminError> {
         let general = [Request::ClusterMetadata, Request::Streams, Request::DescribeTopicOptions];
         let replies =
-            try_side_by_side(general, async |request| or_refusal(client.ask(request).await));
+            try_side_by_side(general, async |request| or_refusal(client.call(&request).await));
         for reply in replies.await?.into_iter().flatten() {
             match reply {
                 Reply::Cluster(nodes) => {

@@ -199,7 +199,7 @@ pub(super) async fn matching(
     cluster: &AdminClient,
 ) -> Result<BTreeSet<TopicName>, AdminError> {
     let patterns = || patterns.iter();
-    let list = async |request| or_refusal(cluster.ask(request).await);
+    let list = async |request| or_refusal(cluster.call(&request).await);
     let mut streams: BTreeSet<String> =
         patterns().filter_map(|it| it.stream.literal()).map(str::to_owned).collect();
     if patterns().any(|it| it.stream.literal().is_none())
