@@ -14,7 +14,7 @@ pub use crate::demo::workload::Workload;
 pub use crate::fanout::dispatch::{SendLimits, Writer};
 pub use crate::fanout::partition::{PartitionRequest, among, wish};
 pub use crate::iggy_client::event::{CallError, Failure};
-pub use crate::iggy_client::link::Link;
+pub use crate::iggy_client::link::SharedLink;
 pub use crate::ingest::iggy::reader::{Outcome, Reader};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 pub use crate::ingest::postgres_cdc::ids::cdc_id;

@@ -55,57 +55,8 @@ const REPLY_LIMIT: u32 = 1 << 20;
 /// The reply limit of a poll for one message, which may be as large as a request, and of a list.
 const MESSAGE_LIMIT: u32 = 65 << 20;
 
-/// One cluster, possibly connected, for a caller that makes one request at a time.
-pub struct Link {
-    shared: Rc<SharedLink>,
-    place: Option<Place>,
-}
-
-impl Link {
-    /// Creates an unconnected link.
-    pub fn new(cluster: Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Link {
-        Link::to(cluster, resolver, None)
-    }
-
-    /// Creates a link that connects only to `node`, if one is given.
-    pub fn to(cluster: Arc<ClusterPlan>, resolver: Rc<Resolver>, node: Option<Arc<str>>) -> Link {
-        Link::over(SharedLink::new(cluster, resolver, node))
-    }
-
-    /// Creates a link that uses the connection of `shared`.
-    pub(crate) fn over(shared: Rc<SharedLink>) -> Link {
-        Link { shared, place: None }
-    }
-
-    /// Sends one request, over a new connection if there is none.
-    pub(crate) async fn request(&mut self, request: &Request) -> Result<Reply, CallError> {
-        self.request_within(request, REPLY_LIMIT).await
-    }
-
-    /// Like [`Link::request`], with another reply limit.
-    pub async fn request_within(
-        &mut self,
-        request: &Request,
-        limit: u32,
-    ) -> Result<Reply, CallError> {
-        let answer = self.shared.call_within(&request.clone(), limit).await;
-        self.place = self.shared.place();
-        answer
-    }
-
-    /// Closes the connection, if any, and waits for its end.
-    pub async fn close(&mut self) {
-        self.shared.close().await;
-    }
-
-    /// The current or last peer.
-    pub fn place(&self) -> Option<&Place> {
-        self.place.as_ref()
-    }
-}
-
 /// One cluster, possibly connected, for any number of callers on one thread.
-pub(crate) struct SharedLink {
+pub struct SharedLink {
     cluster: Arc<ClusterPlan>,
     resolver: Rc<Resolver>,
     session_cache: SessionCache,
@@ -187,71 +138,71 @@ impl SharedLink {
     }
 
     /// Lets the connections that are dialled from now on stay silent for this long before a ping.
-    pub fn set_idle_ping(&self, silence: Duration) {
+    pub(crate) fn set_idle_ping(&self, silence: Duration) {
         self.idle_ping.set(silence);
     }
 
     /// Makes the connections that are dialled from now on outlast a reply that exceeds its limit,
     /// if it has at most `max_bytes`.
-    pub fn skip_oversize_replies(&self, max_bytes: u32) {
+    pub(crate) fn skip_oversize_replies(&self, max_bytes: u32) {
         self.max_skipped_bytes.set(max_bytes);
     }
 
     /// Sets the order in which this thread tries the cluster's nodes, and moves to the first one.
-    pub fn prefer(&self, nodes: Vec<Arc<str>>) {
+    pub(crate) fn prefer(&self, nodes: Vec<Arc<str>>) {
         self.resolver.set_dial_order(&self.cluster.key, nodes);
     }
 
     /// How many connections the link has dialled.
-    pub fn dial_count(&self) -> u64 {
+    pub(crate) fn dial_count(&self) -> u64 {
         self.state.borrow().dials
     }
 
     /// The least round trip that the kernel has measured, while the link is connected.
-    pub fn round_trip(&self) -> Option<Duration> {
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
         self.usable_session().map(|session| session.round_trip())
     }
 
     /// What TCP had measured at the latest large reply, while the link is connected.
-    pub fn latest_round_trip(&self) -> Option<TcpRoundTrip> {
+    pub(crate) fn latest_round_trip(&self) -> Option<TcpRoundTrip> {
         self.usable_session()?.latest_round_trip()
     }
 
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.usable_session().is_some()
     }
 
     /// Another link to the current or last peer's address, which is closed together with this one.
-    pub async fn link_to_same_node(&self) -> Option<Rc<SharedLink>> {
+    pub(crate) async fn link_to_same_node(&self) -> Option<Rc<SharedLink>> {
         let link = self.attached_link(self.place()?.address).await;
         link.set_idle_ping(self.idle_ping.get());
         Some(link)
     }
 
     /// The current or last peer.
-    pub fn place(&self) -> Option<Place> {
+    pub(crate) fn place(&self) -> Option<Place> {
         self.state.borrow().place.clone()
     }
 
     /// Whether a session stays on the server if the process ends without [`SharedLink::close`].
-    pub fn needs_logout(&self) -> bool {
+    pub(crate) fn needs_logout(&self) -> bool {
         self.session_cache.needs_logout()
     }
 
     /// The server's release, or `None` before the first login.
-    pub fn server_dialect(&self) -> Option<Dialect> {
+    pub(crate) fn server_dialect(&self) -> Option<Dialect> {
         self.session_cache.server_dialect()
     }
 
     /// Logs in before the first call. A failure is left for the calls to find and report.
-    pub async fn connect_early(&self) {
+    pub(crate) async fn connect_early(&self) {
         let failed_dials = self.state.borrow().failed_dials;
         _ = self.connect(failed_dials).await;
     }
 
     /// Sends one call, over a new connection if there is none. Group memberships end with the
     /// connection, without notice.
-    pub async fn call(&self, call: &Request) -> Result<Reply, CallError> {
+    pub(crate) async fn call(&self, call: &Request) -> Result<Reply, CallError> {
         let limit = match call {
             Request::Streams
             | Request::Topics { .. }
@@ -271,7 +222,7 @@ impl SharedLink {
         answer
     }
 
-    /// Like [`SharedLink::call`], with this reply limit.
+    /// Sends one call with this reply limit, over a new connection if there is none.
     pub async fn call_within(&self, call: &Request, limit: u32) -> Result<Reply, CallError> {
         if self.is_crowded() && may_use_any_connection(call) {
             let failed_dials = self.state.borrow().failed_dials;
@@ -307,7 +258,7 @@ impl SharedLink {
     }
 
     /// A new link with the settings of this one, which connects only to `node` if one is given.
-    pub fn link_to(&self, node: Option<Arc<str>>) -> Rc<SharedLink> {
+    pub(crate) fn link_to(&self, node: Option<Arc<str>>) -> Rc<SharedLink> {
         let link = SharedLink::new(self.cluster.clone(), self.resolver.clone(), node);
         link.set_idle_ping(self.idle_ping.get());
         link.skip_oversize_replies(self.max_skipped_bytes.get());
@@ -356,7 +307,7 @@ impl SharedLink {
     }
 
     /// Sends a query over the current connection, and returns the reply's body.
-    pub async fn query(&self, query: &Query) -> Result<Bytes, CallError> {
+    pub(crate) async fn query(&self, query: &Query) -> Result<Bytes, CallError> {
         let permit = self.permit().await;
         let session = self.usable_session().ok_or(CallError::Failed(Failure::Lost))?;
         session.query(query, REPLY_LIMIT, permit).await

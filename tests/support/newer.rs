@@ -9,7 +9,9 @@ use tidegate::config::{ClusterPlan, Credentials, Settle};
 use tidegate::iggy_wire::decode::outcome;
 use tidegate::iggy_wire::frame::{HEADER_LEN, OP_LOGOUT, OP_REGISTER, RequestHeader, ServerHeader};
 use tidegate::iggy_wire::{Reply, Request, ServerError};
-use tidegate::internals::{CallError, Failure, IoDriver, Link, Resolver, ResolverThread, Runtimes};
+use tidegate::internals::{
+    CallError, Failure, IoDriver, Resolver, ResolverThread, Runtimes, SharedLink,
+};
 
 use super::client::PATIENCE;
 
@@ -31,8 +33,8 @@ pub fn ask(address: &str, request: &Request) -> io::Result<Result<Reply, ServerE
     };
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async {
-        let mut link = Link::new(Arc::new(plan), Resolver::new(ResolverThread::start()?)?);
-        let answer = link.request_within(request, u32::MAX).await;
+        let link = SharedLink::new(Arc::new(plan), Resolver::new(ResolverThread::start()?)?, None);
+        let answer = link.call_within(request, u32::MAX).await;
         link.close().await;
         match answer {
             Ok(reply) => Ok(Ok(reply)),

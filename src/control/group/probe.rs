@@ -10,7 +10,7 @@ use crate::config::{ClusterPlan, PostgresPlan};
 use crate::control::Control;
 use crate::control::sources::StartFailure;
 use crate::iggy_client::event::CallError;
-use crate::iggy_client::link::Link;
+use crate::iggy_client::link::SharedLink;
 use crate::iggy_wire::Request;
 use crate::ingest::postgres::errors::disconnected;
 use crate::net::pg::link::PgLink;
@@ -91,8 +91,8 @@ impl LoginProbe {
 
     async fn log_in(&self, control: &Control) -> Result<(), StartFailure> {
         for (cluster, silent) in &self.clusters {
-            let mut link = Link::new(cluster.clone(), control.resolver.clone());
-            let answer = link.request(&Request::Ping).await;
+            let link = SharedLink::new(cluster.clone(), control.resolver.clone(), None);
+            let answer = link.call(&Request::Ping).await;
             link.close().await;
             if let Err(CallError::Unreachable(error)) = answer {
                 return Err((error.status_reason(*silent), error.to_string()));

@@ -36,7 +36,6 @@ use crate::control::{Control, FeedHome};
 use crate::coordination::{Record, Unit};
 use crate::iggy_client::admin::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
 use crate::iggy_client::event::CallError;
-use crate::iggy_client::link::Link;
 use crate::iggy_wire::Reply;
 use crate::ingest::iggy::evidence::Evidence;
 use crate::ingest::iggy::watcher::TopicChange;
@@ -734,9 +733,8 @@ async fn measure_backlogs(
     has_stepped: &Notify,
 ) {
     let measure = async |_| {
-        let mut link = Link::over(upstream.link().clone());
         while !source.ending.is_set()
-            && backlog::measure(&source.backlogs, &mut link, control.clock.now().mono).await
+            && backlog::measure(&source.backlogs, upstream.link(), control.clock.now().mono).await
         {
         }
     };

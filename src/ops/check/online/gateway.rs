@@ -14,7 +14,7 @@ use crate::config::access::AccessPlan;
 use crate::config::{ClusterPlan, Config, same_address};
 use crate::iggy_client::cluster::nodes::address_of;
 use crate::iggy_client::event::CallError;
-use crate::iggy_client::link::Link;
+use crate::iggy_client::link::SharedLink;
 use crate::iggy_wire::{Reply, Request};
 use crate::net::error::ConnFailure;
 use crate::net::resolve::{Resolver, ResolverThread};
@@ -60,7 +60,8 @@ async fn test_all(cluster: &Arc<ClusterPlan>) -> io::Result<Vec<Finding>> {
         let only = AccessPlan { gateways: vec![gateway.clone()], ..access.clone() };
         let resolver = resolver_for(cluster, only)?;
         let test = |node: &Arc<str>| {
-            monoio::spawn(log_in(Link::to(cluster.clone(), resolver.clone(), Some(node.clone()))))
+            let link = SharedLink::new(cluster.clone(), resolver.clone(), Some(node.clone()));
+            monoio::spawn(log_in(link))
         };
         tests.push((gateway, Vec::from_iter(nodes.iter().map(test))));
     }
@@ -94,11 +95,11 @@ fn resolver_for(cluster: &ClusterPlan, access: AccessPlan) -> io::Result<Rc<Reso
 /// The configured addresses, and those that a cluster of several nodes advertises.
 async fn nodes_of(cluster: &Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Vec<Arc<str>> {
     let mut nodes = Vec::from_iter(cluster.addresses.iter().map(|node| Arc::from(node.as_str())));
-    let mut link = Link::new(cluster.clone(), resolver);
-    if let Ok(Reply::Cluster(roster)) = link.request(&Request::ClusterMetadata).await
+    let link = SharedLink::new(cluster.clone(), resolver, None);
+    if let Ok(Reply::Cluster(roster)) = link.call(&Request::ClusterMetadata).await
         && roster.len() > 1
     {
-        for advertised in roster.iter().filter_map(|node| address_of(node, link.place()?)) {
+        for advertised in roster.iter().filter_map(|node| address_of(node, &link.place()?)) {
             if !nodes.iter().any(|known: &Arc<str>| same_address(known, &advertised)) {
                 nodes.push(advertised);
             }
@@ -108,8 +109,8 @@ async fn nodes_of(cluster: &Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Vec<Arc
     nodes
 }
 
-async fn log_in(mut link: Link) -> Result<(), ConnFailure> {
-    let answer = link.request(&Request::Ping).await;
+async fn log_in(link: Rc<SharedLink>) -> Result<(), ConnFailure> {
+    let answer = link.call(&Request::Ping).await;
     link.close().await;
     match answer {
         Err(CallError::Unreachable(error)) => Err(error),
