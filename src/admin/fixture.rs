@@ -115,7 +115,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> RoutedReport {
     let slot = SlotStatus {
         slot: format!("tidegate_{source}").into(),
         database: format!("{source}_db").into(),
-        position: 0x1000,
         position_rows: 3,
         durable_position: 0xf00,
         received: 0x1_0000_2000,
@@ -153,7 +152,7 @@ pub(crate) fn capture(source: &str, condition: Condition) -> RoutedReport {
         can_abandon: true,
         gaps: None,
         loss_meanwhile: None,
-        position: Lsn(slot.position).to_string(),
+        position: Lsn(0x1000).to_string(),
         durable_position: Lsn(slot.durable_position).to_string(),
         slot: Some(slot),
     };
@@ -248,7 +247,6 @@ fn destination() -> DestinationReport {
 pub(crate) fn shard(number: u16, turns: u64, feeds: Vec<FeedReport>) -> ShardReport {
     let figures = ShardFigures {
         shard: number,
-        taken_at: START,
         loop_turns: turns,
         loop_max_us: 1_500,
         io_driver: "io_uring",

@@ -349,7 +349,7 @@ mod tests {
         ] {
             let mut capture = capture("shop", condition(Status::Running, "", second));
             slot(&mut capture).oldest_pending = oldest;
-            slot(&mut capture).position = position;
+            capture.status.position = position.to_string();
             slot(&mut capture).position_rows = rows;
             // Progress of other destinations does not reset the age.
             capture.counters.messages = second;

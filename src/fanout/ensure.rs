@@ -84,13 +84,8 @@ pub enum Outcome {
 }
 
 impl Ensure {
-    /// The next request.
-    pub fn request(&mut self, now: Millis, spec: &TopicSpec<'_>) -> Request {
-        self.request_with(now, spec, None)
-    }
-
-    /// The same for a topic of this source. Its dead-letter topic gets no retention, not even the
-    /// server's default, because a letter is often the only copy of its message.
+    /// The next request for a topic of this source. Its dead-letter topic gets no retention, not
+    /// even the server's default, because a letter is often the only copy of its message.
     pub(crate) fn request_for(
         &mut self,
         now: Millis,
@@ -98,17 +93,17 @@ impl Ensure {
         plan: &DeliveryPlan,
     ) -> Request {
         if plan.routing.admission.dead_letter.as_ref() != Some(spec.topic) {
-            return self.request_with(now, spec, plan.segment_size);
+            return self.next_request(now, spec, plan.segment_size);
         }
         let defaults = &TopicDefaults {
             message_expiry: Some(u64::MAX),
             max_topic_size: Some(u64::MAX),
             ..spec.defaults.clone()
         };
-        self.request_with(now, &TopicSpec { defaults, ..*spec }, plan.segment_size)
+        self.next_request(now, &TopicSpec { defaults, ..*spec }, plan.segment_size)
     }
 
-    fn request_with(
+    fn next_request(
         &mut self,
         now: Millis,
         spec: &TopicSpec<'_>,
@@ -129,7 +124,7 @@ impl Ensure {
                 let none = BTreeSet::new();
                 let known = spec.catalogue.unwrap_or(&none);
                 let partitions = spec.defaults.partitions_count;
-                let options = topic_options_with(spec.defaults, segment_size, known).0;
+                let options = topic_options(spec.defaults, segment_size, known).0;
                 Request::CreateTopic { stream, topic, partitions, options }
             }
         }
@@ -257,15 +252,7 @@ impl Ensure {
 }
 
 /// The options to create a topic with, and a description of each unsupported one.
-pub fn topic_options(
-    defaults: &TopicDefaults,
-    catalogue: &BTreeSet<String>,
-) -> (Vec<TopicOption>, Vec<String>) {
-    topic_options_with(defaults, None, catalogue)
-}
-
-/// The same with an option that [`TopicDefaults`] lacks.
-pub(crate) fn topic_options_with(
+pub(crate) fn topic_options(
     defaults: &TopicDefaults,
     segment_size: Option<u64>,
     catalogue: &BTreeSet<String>,
@@ -395,7 +382,7 @@ mod tests {
                 catalogue: catalogue.as_ref(),
             };
             self.now = self.now + Duration::from_millis(10);
-            let request = self.ensure.request(self.now, &spec);
+            let request = self.ensure.next_request(self.now, &spec, None);
             let words = format!("{request:?}");
             self.asked.push(words.split([' ', '{']).next().unwrap_or_default().to_owned());
             let outcome = self.ensure.answer(self.now, &spec, answer);
@@ -522,18 +509,18 @@ mod tests {
                 kept.into_iter().map(|option| format!("{}={}", option.key, option.value)).collect();
             (kept.join(" "), left_out.join("; "))
         };
-        let (kept, left_out) = shown(topic_options(&wanted, &known(RELEASE)));
+        let (kept, left_out) = shown(topic_options(&wanted, None, &known(RELEASE)));
         let expiry = format!("message_expiry={}", u64::MAX);
         assert_eq!(kept, format!("compression_algorithm=gzip {expiry} durability=persisted"));
         assert!(left_out.starts_with("replication_factor = 3"), "{left_out}");
-        let (kept, left_out) = shown(topic_options(&wanted, &known(EDGE)));
+        let (kept, left_out) = shown(topic_options(&wanted, None, &known(EDGE)));
         assert_eq!(kept, format!("{expiry} messages_required_to_save=1 enforce_fsync=true"));
         assert!(left_out.contains("saved and synced instead"), "{left_out}");
-        let (kept, left_out) = shown(topic_options(&defaults(), &known(&[])));
+        let (kept, left_out) = shown(topic_options(&defaults(), None, &known(&[])));
         assert_eq!(kept, "");
         assert!(left_out.contains("nor what could stand in"), "{left_out}");
         let replicated = TopicDefaults { durability: Durability::Replicated, ..defaults() };
-        assert_eq!(shown(topic_options(&replicated, &known(EDGE))), Default::default());
+        assert_eq!(shown(topic_options(&replicated, None, &known(EDGE))), Default::default());
     }
 
     #[test]

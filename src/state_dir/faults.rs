@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::statefile::inspect::parse_file_name;
+use crate::statefile::names::{PAUSED, parse_file_name};
 
 /// Environment variable that holds the rules.
 pub const FAULTS_ENV: &str = "TIDEGATE_FAULT_FILES";
@@ -120,11 +120,6 @@ impl FileFaults {
         Ok(FileFaults(Some(Arc::new(FaultPlan { log, rules: Mutex::new(parsed) }))))
     }
 
-    /// Whether any rule or log is set.
-    pub fn active(&self) -> bool {
-        self.0.is_some()
-    }
-
     /// The delay and the fault to apply before `step` of the save of `file`.
     pub(super) fn before(&self, step: &str, file: &Path) -> (Option<Duration>, InjectedFault) {
         let Some(plan) = &self.0 else { return (None, InjectedFault::Perform) };
@@ -219,7 +214,7 @@ impl FaultRule {
     fn applies(&mut self, step: &str, file: &Path) -> bool {
         let source = || {
             let name = file.file_name()?.to_str()?;
-            name.strip_suffix(".paused").or_else(|| parse_file_name(name).map(|(source, _)| source))
+            PAUSED.source_of(name).or_else(|| parse_file_name(name).map(|(source, _)| source))
         };
         let matches = (self.step == step || self.step == "any" && STEPS.contains(&step))
             && self.source.as_deref().is_none_or(|wanted| source() == Some(wanted))
@@ -307,7 +302,7 @@ mod tests {
     #[test]
     fn without_rules_nothing_happens() {
         let faults = FileFaults::default();
-        assert!(!faults.active());
+        assert!(faults.0.is_none());
         assert_eq!(faults.before("sync", Path::new(FILE)), (None, InjectedFault::Perform));
     }
 }

@@ -124,8 +124,6 @@ impl LagTimes {
 pub struct ShardFigures {
     /// Shard number.
     pub shard: u16,
-    /// The time of the report, in microseconds since the Unix epoch.
-    pub taken_at: u64,
     /// Turns of the shard's loop since start: a shard that does not turn is stuck.
     pub loop_turns: u64,
     /// The longest iteration of the event loop since the previous report, in microseconds.

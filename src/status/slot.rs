@@ -12,11 +12,10 @@ use crate::statefile::LsnGap;
 pub(crate) struct SlotStatus {
     pub slot: Arc<str>,
     pub database: Arc<str>,
-    /// The end of the last transaction whose rows are all acked.
-    pub position: u64,
-    /// How many rows of the transaction after `position` are acked.
+    /// How many rows of the first incomplete transaction are acked.
     pub position_rows: u64,
-    /// The position on disk.
+    /// The position on disk, for the simulator.
+    #[cfg(test)]
     pub durable_position: u64,
     /// The end of the last transaction that was read.
     pub received: u64,
@@ -24,7 +23,7 @@ pub(crate) struct SlotStatus {
     pub confirmed: u64,
     /// The end of the server's WAL, as last reported.
     pub upstream_end: u64,
-    /// The bytes of WAL between `position` and `upstream_end`, or 0 if the capture is ahead.
+    /// The bytes of WAL from the acked position to `upstream_end`, or 0 if the capture is ahead.
     pub lag_bytes: u64,
     /// The oldest position that waits for an ack.
     pub oldest_pending: Option<u64>,

@@ -115,7 +115,7 @@ impl Claim {
 /// The parts of a shard's report from which the figures follow.
 fn status_of(now: Now, shard: u16, pipeline: &Pipeline) -> ShardReport {
     ShardReport {
-        figures: ShardFigures { shard, taken_at: now.wall.0, ..ShardFigures::default() },
+        figures: ShardFigures { shard, ..ShardFigures::default() },
         feeds: pipeline.feed_reports(now),
         lag_times: pipeline.lag_times(now),
         ..ShardReport::default()

@@ -14,7 +14,7 @@ use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destination, Destinations};
-use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, topic_options_with};
+use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, topic_options};
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::{Reply, ServerError};
@@ -240,7 +240,7 @@ impl TopicLookups {
             Outcome::Next => {}
             Outcome::Catalogue(known) => {
                 let defaults = &self.plan.routing.topic_defaults;
-                for text in topic_options_with(defaults, self.plan.segment_size, &known).1 {
+                for text in topic_options(defaults, self.plan.segment_size, &known).1 {
                     cx.notice_log.log_remark_once(format!("topics are made without {text}"));
                 }
                 self.supported_topic_options = Some(known);

@@ -157,11 +157,6 @@ impl BoundRoute {
         }
     }
 
-    /// The indexes of the columns that routing reads. Their values must be in text format.
-    pub fn reads(&self) -> impl Iterator<Item = usize> {
-        self.columns_read_by_routing().map(|(index, _)| index)
-    }
-
     /// The index and name of each column that decides where a row goes.
     pub(crate) fn columns_read_by_routing(&self) -> impl Iterator<Item = (usize, &str)> {
         self.table.routing_columns()

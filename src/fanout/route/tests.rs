@@ -138,7 +138,8 @@ fn routing_columns_are_stripped_and_the_key_is_not() {
     let plan = routed("strip_routing_columns = true\npartition_key_column = \"user\"");
     let world = World::new(&plan);
     assert_eq!(world.bound.stripped(), [1, 2]);
-    assert_eq!(world.bound.reads().collect::<Vec<_>>(), [2, 1, 3]);
+    let read = world.bound.columns_read_by_routing().map(|(index, _)| index);
+    assert_eq!(read.collect::<Vec<_>>(), [2, 1, 3]);
     assert!(World::new(&routed("")).bound.stripped().is_empty());
 }
 

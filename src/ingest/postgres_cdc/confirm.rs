@@ -222,11 +222,6 @@ impl Confirm {
         self.closing_since = None;
     }
 
-    /// Whether the server seems to be shutting down.
-    pub fn is_closing(&self) -> bool {
-        self.closing_since.is_some()
-    }
-
     /// Whether this status update should request a reply, which happens about once per interval. An
     /// idle server that receives updates otherwise stays silent, and is indistinguishable from a
     /// dead one.
@@ -572,10 +567,10 @@ mod tests {
         let mut confirm = confirm();
         confirm.ended(Lsn(200));
         assert_eq!(shut_down(&mut confirm, 1_000, 5_000, Lsn(200)).1, None);
-        assert!(confirm.is_closing());
+        assert!(confirm.closing_since.is_some());
         let verdict = confirm.durable(Millis(5_000), Lsn(200));
         assert_eq!(verdict, send(200, 200));
-        assert!(!confirm.is_closing());
+        assert!(confirm.closing_since.is_none());
         assert_eq!(confirm.tick(Millis(15_000)), send(200, 200), "no close later on");
     }
 
@@ -590,6 +585,6 @@ mod tests {
         for n in 1..100 {
             assert_eq!(confirm.keepalive(Millis(n * 2_000), Lsn(200), true, true), send(200, 100));
         }
-        assert!(!confirm.is_closing());
+        assert!(confirm.closing_since.is_none());
     }
 }

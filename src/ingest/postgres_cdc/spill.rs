@@ -109,11 +109,6 @@ impl Spool {
         self.open.len()
     }
 
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.open.is_empty()
-    }
-
     /// Starts a streamed block of a transaction.
     pub fn begin(&mut self, xid: u32) -> Result<(), SpillError> {
         if self.open.len() >= MAX_OPEN && !self.open.contains_key(&xid) {

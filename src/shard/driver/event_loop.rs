@@ -496,7 +496,6 @@ impl EventLoop {
         self.next_report_at = Millis((now.mono.0 + 1).next_multiple_of(interval));
         let figures = ShardFigures {
             shard: self.shard_number,
-            taken_at: now.wall.0,
             loop_turns: self.loop_iterations,
             loop_max_us: u64::try_from(self.longest_iteration.as_micros()).unwrap_or(u64::MAX),
             io_driver: self.driver.as_str(),

@@ -33,8 +33,6 @@ macro_rules! reasons {
             status: Status::$status,
             advice: &definition!($($cause => $($(if $audience)? $remedy),+)?),
         };)*)*
-        /// All reason codes.
-        pub const ALL: &[Reason] = &[$($($name,)*)*];
         #[cfg(test)]
         pub(crate) const NAMED: &[(&str, Reason)] = &[$($((stringify!($name), $name),)*)*];
         /// The reasons of each section of the manual, with their comments.

@@ -794,8 +794,8 @@ fn capture_status(capture: &CaptureStream, now: Millis) -> SourceStatus {
     let figures = SlotStatus {
         slot: entry.slot.as_str().into(),
         database: entry.database.as_str().into(),
-        position: entry.end_lsn,
         position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
+        #[cfg(test)]
         durable_position: slot.durable_lsn().0,
         received: progress.last_received_commit_end().0,
         confirmed: progress.reported_flush_lsn().0,

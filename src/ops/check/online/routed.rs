@@ -10,7 +10,7 @@ use crate::batch::TopicName;
 use crate::config::{
     DeliveryPlan, OnMissingUpstream, RequireDurable, RoutedMirrorPlan, RoutedPlan,
 };
-use crate::fanout::ensure::{durability_problem, topic_options_with};
+use crate::fanout::ensure::{durability_problem, topic_options};
 use crate::iggy_wire::TopicInfo;
 use crate::ingest::pg_io::{PgConnError, TlsFault};
 use crate::ingest::postgres::finding::{Finding as Found, Level};
@@ -199,7 +199,7 @@ impl NamedDestinations<'_> {
         let none = BTreeSet::new();
         let known = self.answers.options.as_ref().unwrap_or(&none);
         let defaults = &self.plan.routing.topic_defaults;
-        let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
+        let (_, left_out) = topic_options(defaults, self.plan.segment_size, known);
         let cluster = &self.plan.to.key;
         let options = left_out.join("; ");
         let seen = format!("cluster {cluster} does not support all of these options: {options}");

@@ -103,9 +103,4 @@ impl Matcher {
     pub fn nearest(&self) -> Option<Stretch> {
         self.nearest
     }
-
-    /// Messages of the tail.
-    pub fn tail(&self) -> &[Fingerprint] {
-        &self.tail
-    }
 }

@@ -28,7 +28,7 @@ use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
 use crate::config::budget::OVERSIZE_PERMIT_BYTES;
 use crate::iggy_client::event::Failure;
-use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
+use crate::iggy_wire::{PollFrom, Polled, Record, ServerError, Verify};
 use crate::ingest::iggy::fingerprint::{end_of_last_poll, fingerprint};
 use crate::ingest::iggy::holes::LastBelow;
 
@@ -587,11 +587,6 @@ impl Search {
         }
         Step::Done(Verdict::Refused(Refusal::NoAnswer { side: self.side(), why }))
     }
-}
-
-/// Where a partition ends, from a poll of its last message.
-pub fn end_of(polled: &Polled) -> Result<u64, RecordError> {
-    polled.scan(Verify::FramingOnly).map(|records| end_of_last_poll(polled, &records))
 }
 
 /// Which cluster.

@@ -117,11 +117,6 @@ impl Refusal {
     }
 
     /// What the operator can do.
-    pub fn advice(&self) -> String {
-        self.advise(&role_names())
-    }
-
-    /// Like [`Refusal::advice`], with the names of the clusters.
     pub(crate) fn advise(&self, ClusterNames { from, to }: &ClusterNames) -> String {
         match self {
             Refusal::Nowhere { nearest: Some(near), .. } => format!(
@@ -174,7 +169,7 @@ impl Refusal {
 }
 
 /// The library's callers have no configuration, so they get the roles in place of the names.
-fn role_names() -> ClusterNames {
+pub(super) fn role_names() -> ClusterNames {
     ClusterNames { from: "upstream".into(), to: "the destination".into() }
 }
 

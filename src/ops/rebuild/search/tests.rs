@@ -7,6 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::matching::Stretch;
+use super::refusal::role_names;
 use super::*;
 use crate::iggy_wire::record::{Message, build_record};
 
@@ -193,7 +194,7 @@ fn two_places_are_both_named() {
     let Refusal::TwoPlaces { first, second, .. } = &refusal else { panic!("{refusal}") };
     assert_eq!((first.offset, second.offset), (19, 69));
     assert!(refusal.to_string().contains("after offset 19"), "{refusal}");
-    let advice = refusal.advice();
+    let advice = refusal.advise(&role_names());
     assert!(advice.contains("--accept-tail 20 or --accept-tail 70"), "{advice}");
 }
 
@@ -208,7 +209,7 @@ fn nothing_upstream_like_the_tail_is_refused() {
     let (up, down) = (Shown::of(8, 0..100), Shown::of(8, 1_000..1_100));
     let refusal = refusal(search(&up, &down));
     assert!(matches!(refusal, Refusal::Nowhere { nearest: None, tail: 16, .. }), "{refusal:?}");
-    assert!(refusal.advice().contains("--accept-tail"));
+    assert!(refusal.advise(&role_names()).contains("--accept-tail"));
 }
 
 #[test]
@@ -220,13 +221,13 @@ fn one_foreign_message_is_no_match_and_the_nearest_place_is_named() {
     let Refusal::Nowhere { nearest: Some(near), .. } = &refused else { panic!("{refused}") };
     assert_eq!(*near, Stretch { index: 14, offset: 99, len: 15 });
     assert!(refused.to_string().contains("15 messages up to offset 99 of the"), "{refused}");
-    assert!(refused.advice().contains("--accept-tail 100"));
+    assert!(refused.advise(&role_names()).contains("--accept-tail 100"));
 
     // A foreign message in the middle: the copied messages after it take precedence, however few.
     let mut inside = Shown::of(8, 0..100);
     inside.append([9_999, 100, 101]);
     let refused = refusal(search(&up, &inside));
-    assert!(refused.advice().contains("--accept-tail 102"), "{refused}");
+    assert!(refused.advise(&role_names()).contains("--accept-tail 102"), "{refused}");
 }
 
 #[test]
@@ -266,7 +267,7 @@ fn too_few_messages_are_left_to_the_operator() {
         let up = Shown::of(1, 0..100).retain_from(60 - left);
         let refusal = refusal(search(&up, &Shown::of(6, 0..60)));
         assert!(matches!(&refusal, Refusal::TooFew { place, .. } if place.compared == left));
-        assert!(refusal.advice().contains("--accept-tail 60"), "{refusal}");
+        assert!(refusal.advise(&role_names()).contains("--accept-tail 60"), "{refusal}");
         let young = search(&Shown::of(1, 0..100), &Shown::of(1, 0..left));
         assert!(matches!(young, Verdict::Refused(Refusal::TooFew { .. })), "{young:?}");
     }
@@ -475,7 +476,7 @@ fn what_was_copied_among_foreign_messages_counts_as_copied() {
     }
     let behind_a_hole = Shown::of(7, (0..90).chain(100..150).chain([9_000]));
     let refused = refusal(known(&up, &behind_a_hole, None, map()).0);
-    assert!(refused.advice().contains("--accept-tail 150"), "{refused}");
+    assert!(refused.advise(&role_names()).contains("--accept-tail 150"), "{refused}");
 }
 
 #[test]

@@ -14,7 +14,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Deserializer, Value};
 
 use super::time;
-use crate::ingest::postgres::envelope::Envelope;
 use crate::ingest::postgres::relation::{MAX_RELATIONS, RelationColumn};
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
@@ -144,10 +143,10 @@ impl DebeziumTypes {
     }
 }
 
-impl Envelope {
+#[cfg(any(test, feature = "fuzz"))]
+impl super::super::Envelope {
     /// For the fuzzer: the JSON that `envelope = "debezium"` gives a text of a builtin type, of
     /// `hstore` and of `geometry`.
-    #[doc(hidden)]
     pub fn debezium_values(type_oid: u32, modifier: i32, text: &[u8]) -> [Vec<u8>; 3] {
         [DebeziumType::Builtin(type_oid), DebeziumType::Hstore, DebeziumType::Geometry].map(|of| {
             let mut out = Vec::new();
