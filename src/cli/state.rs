@@ -28,7 +28,7 @@ use crate::statefile::control::{ControlState, TopicPair};
 use crate::statefile::inspect::{
     CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge, topic_report,
 };
-use crate::statefile::routed::{Checkpoint, DeliveryCounters, TAILS_KIND};
+use crate::statefile::routed::{Checkpoint, DeliveryCounters};
 use crate::statefile::{OpaqueState, StateFile, StateFiles};
 
 #[derive(Debug, Subcommand)]
@@ -212,7 +212,7 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
                         |it: &&StateFile| *it.source == *source.source && it.shard == file.shard;
                     let entries = files.usable().filter(is_it).flat_map(|it| &it.opaque_entries);
                     let entries = entries.filter(|entry| !entry.checkpoint.is_mirror_acks());
-                    entries.filter(|entry| entry.checkpoint.kind != TAILS_KIND).count()
+                    entries.filter(|entry| !entry.checkpoint.is_tails()).count()
                 }),
             ),
         };
@@ -518,7 +518,7 @@ fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
         counters: entry.delivery.counters,
     };
     let entries = files.newest_opaque(source).into_iter();
-    entries.filter(|(_, entry)| entry.checkpoint.kind != TAILS_KIND).map(report).collect()
+    entries.filter(|(_, entry)| !entry.checkpoint.is_tails()).map(report).collect()
 }
 
 fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {

@@ -10,24 +10,21 @@
 //! in the configuration, with or without swapping the renamed topics.
 #![allow(clippy::disallowed_methods, reason = "read with the configuration")]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use super::reader::{Section, words};
 use super::sources::DeclaredSources;
 use super::{Config, MirrorPlan, TopicPlan};
 use crate::batch::Direction;
+use crate::statefile::names::DIRECTION;
 
 /// Gives the direction of a source from `state_dir` and its key. `None` leaves it as written.
 pub(crate) type Directions<'a> = &'a dyn Fn(&Path, &str) -> Result<Option<Direction>, String>;
 
-pub(crate) fn path(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.direction"))
-}
-
 /// The direction that is saved for a source, if there is one.
 pub(crate) fn saved(dir: &Path, source: &str) -> Result<Option<Direction>, String> {
-    read(&path(dir, source))
+    read(&DIRECTION.path(dir, source))
 }
 
 /// `None` if the file is absent or empty. A directory that cannot be searched is reported by
@@ -100,7 +97,7 @@ pub(super) fn apply(
 ) {
     for plan in &mut sources.mirrors {
         let section = root.table_or_empty("sources").table_or_empty(&plan.key);
-        let file = path(dir, &plan.key);
+        let file = DIRECTION.path(dir, &plan.key);
         let wanted = find(dir, &plan.key).unwrap_or_else(|why| {
             let advice = "write the direction that applies into from and to, and remove that file";
             section

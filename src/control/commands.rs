@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use super::group::GroupTask;
 use super::mirror::held_topics;
-use super::pauses::Pauses;
 use super::requests::ReopenCommand;
 use super::stopping::POLL_INTERVAL;
 use super::{Control, FeedHome, RoutedSource};
@@ -21,6 +20,8 @@ use crate::coordination::Hold;
 use crate::os::mailbox::Inbox;
 use crate::os::wake::listen;
 use crate::shard::event::Input;
+use crate::state_dir::Pauses;
+use crate::statefile::names;
 use crate::status::admin_command::{
     Action, AdminCommand, Answer, AnswerCallback, Refused, SnapshotOrder, SourceCommand,
 };
@@ -65,7 +66,7 @@ impl AdminCommands {
                     "source {key:?} was cut over and is stopped for good; to copy in the opposite \
                      direction, run `tidegate failback`; to copy again as before, delete {} \
                      and run `tidegate resume`",
-                    markers(control, control.state_dir.path()).cutover_marker(&key).display()
+                    names::CUTOVER.path(control.state_dir.path(), &key).display()
                 ))));
             }
             Action::Resume => self.set_paused(control, key, false, reply),
@@ -146,10 +147,8 @@ impl AdminCommands {
             return self.apply_pause(control, source, true, Some(condition));
         }
         let dir = control.state_dir.access();
-        let pauses = markers(control, &dir);
-        let is_paused = pauses.is_paused(source);
-        let is_paused =
-            is_paused.map_err(|why| format!("{}: {why}", pauses.marker(source).display()));
+        let unreadable = |why| format!("{}: {why}", names::PAUSED.path(&dir, source).display());
+        let is_paused = markers(control, &dir).is_paused(source).map_err(unreadable);
         match is_paused.and_then(|is_paused| hold_topics(control, source).map(|()| is_paused)) {
             Ok(false) => {}
             Ok(true) => {
@@ -386,9 +385,8 @@ fn markers<'a>(control: &'a Control, dir: &'a Path) -> Pauses<'a> {
 /// marker beside it holds the source.
 fn cut_over(control: &Control, key: &str) -> Option<Condition> {
     let dir = control.state_dir.access();
-    let markers = markers(control, &dir);
-    let detail = || format!("{} exists", markers.cutover_marker(key).display());
-    let is_cut_over = markers.is_cut_over(key).unwrap_or(false);
+    let detail = || format!("{} exists", names::CUTOVER.path(&dir, key).display());
+    let is_cut_over = markers(control, &dir).is_cut_over(key).unwrap_or(false);
     is_cut_over.then(|| condition(reason::CUT_OVER, detail(), control.clock.now()))
 }
 

@@ -5,19 +5,18 @@
 //! not bring the old position back. The runtime's file is only read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
-use super::mirror::control_file;
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, RoutedPlan};
 use crate::ingest::http::import::revocations;
 use crate::ingest::import::{checkpoint, mirror_offsets, without_producer};
 use crate::os::clock::wall;
-use crate::statefile::control::{self, ControlState, TopicStart};
-use crate::statefile::inspect::file_name;
+use crate::state_dir;
+use crate::statefile::control::{ControlState, TopicStart};
+use crate::statefile::names::{self, file_name};
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
 use crate::statefile::{StateFile, StateFiles};
 
@@ -71,7 +70,7 @@ pub(crate) fn pending(
 }
 
 fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, String> {
-    let marker = marker(&config.daemon.state_dir, source);
+    let marker = names::IMPORTED.path(&config.daemon.state_dir, source);
     let routed = config.routed.iter().find(|plan| plan.delivery.key == *source);
     let bytes = || read(path).map_err(|error| error.to_string());
     if marker.try_exists().map_err(|error| format!("{marker:?}: {error}"))? {
@@ -192,9 +191,9 @@ fn save(
     match content {
         ImportedState::Slot | ImportedState::Nothing => return Ok(()),
         ImportedState::Starts(starts) => {
-            let path = dir.join(control::file_name(source));
+            let path = names::CONTROL.path(dir, source);
             let image = starts.encode();
-            control_file::replace(&path, &image)?;
+            state_dir::replace(&path, &image)?;
             files.add_control(source, path.display().to_string(), Ok(&image));
         }
         ImportedState::Checkpoint(checkpoint) => {
@@ -208,20 +207,8 @@ fn save(
             if let Some(error) = files.last().and_then(|file| file.state.as_ref().err()) {
                 return Err(io::Error::other(error.to_string()));
             }
-            control_file::replace(&path, &image)?;
+            state_dir::replace(&path, &image)?;
         }
     }
-    File::open(dir)?.sync_all()?;
-    mark(dir, source).map(drop)
-}
-
-/// Keeps later starts from importing. Returns the path of the marker.
-pub(crate) fn mark(dir: &Path, source: &str) -> io::Result<PathBuf> {
-    let marker = marker(dir, source);
-    control_file::replace(&marker, b"")?;
-    File::open(dir)?.sync_all().map(|()| marker)
-}
-
-fn marker(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.imported"))
+    state_dir::create_marker(&names::IMPORTED.path(dir, source))
 }

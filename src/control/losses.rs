@@ -11,16 +11,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::Control;
-use super::mirror::control_file;
-use super::source_lock::SourceLock;
 use super::stopping::POLL_INTERVAL;
 use crate::batch::{SourceKey, TopicName};
 use crate::os::clock::wall;
 use crate::shard::message::{ShardCommand, SharedSave};
+use crate::state_dir;
+use crate::state_dir::source_lock::SourceLock;
+use crate::statefile::names;
 use crate::statefile::store::SaveError;
 use crate::status::admin_command::{Answer, Refused};
 use crate::status::losses::{LedgerChange, Loss, LossLedger};
@@ -32,14 +33,10 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// How long an acknowledgement waits for etcd.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn path(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.losses"))
-}
-
 /// Reads the ledger of `source`. A file that cannot be read may have held losses, so it counts as a
 /// suspected one. It does not stop the source, which would only add to the damage.
 pub(crate) fn read(dir: &Path, source: &str) -> LossLedger {
-    let path = path(dir, source);
+    let path = names::LOSSES.path(dir, source);
     let mut ledger = LossLedger::default();
     let parse = |file: File| -> io::Result<LossLedger> {
         Ok(serde_json::from_reader(BufReader::new(file.take(MAX_FILE_BYTES)))?)
@@ -58,7 +55,8 @@ pub(crate) fn read(dir: &Path, source: &str) -> LossLedger {
 /// Replaces the file durably. A source that has never lost anything has none.
 pub(crate) fn write(dir: &Path, source: &str, ledger: &LossLedger) -> Result<(), SaveError> {
     let image = serde_json::to_vec(ledger).expect("a ledger is a plain value");
-    control_file::write_or_remove(&path(dir, source), (!ledger.is_unused()).then_some(&image[..]))
+    let image = (!ledger.is_unused()).then_some(&image[..]);
+    state_dir::replace_or_remove(&names::LOSSES.path(dir, source), image)
 }
 
 /// Adds losses to the file, which a running daemon may write too.
@@ -71,10 +69,10 @@ pub(crate) fn record(dir: &Path, source: &str, new: &[Loss]) -> Result<(), SaveE
 
 /// Keeps other processes from changing the file between a read and a write.
 fn lock(dir: &Path, source: &str) -> Result<SourceLock, SaveError> {
-    let path = dir.join(format!("{source}.losses.lock"));
+    let path = names::lock_of(&names::LOSSES.path(dir, source));
     let held = || io::Error::other("another process holds the lock");
     let lock = SourceLock::take_file(path.clone()).and_then(|lock| lock.ok_or_else(held));
-    lock.map_err(|error| control_file::write_error(&path, &error))
+    lock.map_err(|error| state_dir::write_error(&path, &error))
 }
 
 /// The ledgers in `state_dir`. That of a shared source is a copy of the one in etcd.

@@ -25,7 +25,6 @@ mod node_findings;
 mod node_status;
 pub(crate) mod oversize_permit;
 pub(crate) mod paths;
-mod pauses;
 pub(crate) mod placement;
 mod publisher;
 pub(crate) mod reload;
@@ -34,7 +33,6 @@ pub(crate) mod saved;
 mod security;
 mod shards;
 pub(crate) mod sizing;
-pub(crate) mod source_lock;
 mod sources;
 mod stopping;
 

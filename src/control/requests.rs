@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::unix::net::UnixStream;
 
-use super::{Control, source_lock};
+use super::Control;
 use crate::batch::SourceKey;
 use crate::os::notify::Notify;
 use crate::os::wake::Listener;
+use crate::state_dir::source_lock;
 use crate::status::admin_command::{AnswerCallback, Refused, Reopen};
 
 pub(super) struct ReopenCommand {

@@ -18,7 +18,7 @@ use crate::ingest::reset::ResetRecord;
 use crate::sabotage::Sabotage;
 use crate::shard::routed::{ResetGap, RoutedFeedSpec};
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
-use crate::statefile::routed::{Checkpoint, RESET_KIND, RoutedState};
+use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, OpaqueState, StateFile, StateFiles};
 use crate::time::UnixMicros;
 
@@ -143,7 +143,8 @@ fn remove_from_old_shards<'a>(
 pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     for file in found.iter() {
         let mut opaque = file.state.iter().flat_map(|state| &state.opaque_entries);
-        let other = match (&file.state, opaque.find(|entry| entry.checkpoint.kind != RESET_KIND)) {
+        let routed = opaque.find(|entry| !entry.checkpoint.is_allowed_for_mirror());
+        let other = match (&file.state, routed) {
             (Ok(state), _) if !state.captures.is_empty() => "a Postgres capture".to_owned(),
             (_, Some(entry)) => format!("a source of kind {:?}", entry.checkpoint.kind),
             _ => continue,

@@ -8,14 +8,14 @@ use super::import::Imports;
 use super::mirror::provision;
 use super::placement::{Placement, first_routed, first_topics};
 use super::saved::{mirror_start, routed_start};
-use super::{Control, FeedHome, RoutedSource, source_lock};
+use super::{Control, FeedHome, RoutedSource};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
 use crate::os::clock::wall;
 use crate::shard::message::ShardCommand;
 use crate::state_dir::set_aside;
-use crate::statefile::StateFiles;
 use crate::statefile::balanced_acks::SavedAcks;
+use crate::statefile::{StateFiles, names};
 use crate::status::condition;
 use crate::status::reason::{self, Reason};
 use crate::status::report::SourceFinding;
@@ -137,7 +137,7 @@ impl SourceStartInputs {
         unreadable: Reason,
     ) -> Result<(), StartFailure> {
         if self.locked.contains(source) {
-            let file = source_lock::path(control.state_dir.path(), source);
+            let file = names::SOURCE_LOCK.path(control.state_dir.path(), source);
             return Err((reason::STATE_LOCKED, format!("a command holds {}", file.display())));
         }
         self.check(source, unreadable)?;

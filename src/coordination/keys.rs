@@ -7,7 +7,7 @@ use twox_hash::XxHash3_64;
 use super::store::LeaseId;
 use crate::batch::{SourceKey, TopicName};
 use crate::statefile::control::{FactKey, TopicPair};
-use crate::statefile::inspect::is_source_key;
+use crate::statefile::names::is_source_key;
 
 /// What has a record in etcd: a routed source, a mirrored partition, or a mirrored topic. The
 /// first two have an owner.

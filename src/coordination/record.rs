@@ -12,11 +12,12 @@ use bytes::Bytes;
 use super::{Key, Unit};
 use crate::batch::SourceKey;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::{self, ControlState, Fact, FactKey, TopicPair, TopicStart};
+use crate::statefile::control::{ControlState, Fact, FactKey, TopicPair, TopicStart};
 use crate::statefile::format::Fault;
-use crate::statefile::inspect::{file_name, newest_feeds};
+use crate::statefile::inspect::newest_feeds;
+use crate::statefile::names::file_name;
 use crate::statefile::routed::{Checkpoint, RoutedState};
-use crate::statefile::{FeedState, StateFile, StateFiles, format};
+use crate::statefile::{FeedState, StateFile, StateFiles, format, names};
 
 /// The first byte of a record.
 const VERSION: u8 = 1;
@@ -242,7 +243,7 @@ impl Record {
             files.add(source, file.shard, name, Ok(&file.encode()));
         }
         if !self.control.is_empty() {
-            let name = format!("etcd/{}", control::file_name(source));
+            let name = format!("etcd/{}", names::CONTROL.name(source));
             files.add_control(source, name, Ok(&self.control.encode()));
         }
     }

@@ -9,12 +9,10 @@
 #![allow(clippy::disallowed_methods, reason = "runs on a thread of its own, or in a command")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -24,9 +22,9 @@ use crate::admin::member_report::group_view;
 use crate::admin::overview::{Overview, SourceOverview};
 use crate::batch::{SourceKey, TopicName};
 use crate::config::MirrorPlan;
-use crate::state_dir::keep_dir_owner;
+use crate::state_dir;
 use crate::statefile::FeedState;
-use crate::statefile::store::MODE;
+use crate::statefile::names::SEEN;
 use crate::status::Status;
 use crate::status::report::SourceFinding;
 use crate::time::{Now, Timestamp, UnixMicros};
@@ -54,26 +52,17 @@ pub(crate) struct LastSeen {
     was_copying: bool,
 }
 
-fn path(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.seen"))
-}
-
 impl LastSeen {
     /// Empty unless the file is about the cluster `from`.
     fn read(dir: &Path, source: &str, from: &str) -> LastSeen {
-        let file = Some(path(dir, source)).filter(|file| file.is_file());
+        let file = Some(SEEN.path(dir, source)).filter(|file| file.is_file());
         let seen = file.and_then(|it| serde_json::from_slice::<LastSeen>(&fs::read(it).ok()?).ok());
         let empty = || LastSeen { from: from.to_owned(), ..LastSeen::default() };
         seen.filter(|it| it.from == from).unwrap_or_else(empty)
     }
 
     fn write(&self, file: &Path) -> io::Result<()> {
-        let temp = file.with_extension("seen.tmp");
-        _ = fs::remove_file(&temp);
-        let mut open = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&temp)?;
-        keep_dir_owner(&open, &temp);
-        open.write_all(&serde_json::to_vec(self)?)?;
-        fs::rename(temp, file)
+        state_dir::replace_unsynced(file, &serde_json::to_vec(self)?)
     }
 
     /// What the daemon has not seen in this run stays as it was. A member keeps what its whole
@@ -234,7 +223,7 @@ impl Recorder {
             let has_news = seen.ends != saved.ends || seen.left_out != saved.left_out;
             if !is_draining && (has_news || (!is_running && seen != saved)) {
                 *saved = seen.clone();
-                files.push((path(&self.dir, key), seen.clone()));
+                files.push((SEEN.path(&self.dir, key), seen.clone()));
             }
         }
         if !files.is_empty() {
@@ -247,7 +236,7 @@ impl Recorder {
     pub fn finish(&mut self) {
         _ = self.writer.take().map(JoinHandle::join);
         let changed = self.mirrors.iter().filter(|(_, (seen, saved))| seen != saved);
-        write_all(changed.map(|(key, it)| (path(&self.dir, key), it.0.clone())).collect());
+        write_all(changed.map(|(key, it)| (SEEN.path(&self.dir, key), it.0.clone())).collect());
     }
 }
 
@@ -272,7 +261,7 @@ mod tests {
     fn the_golden_file_completes_the_status_of_its_own_direction() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
         let seen = LastSeen::read(&dir, "v1", "east");
-        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(path(&dir, "v1")).unwrap());
+        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(SEEN.path(&dir, "v1")).unwrap());
         assert!(LastSeen::read(&dir, "v1", "west").ends.is_empty());
 
         let name = TopicName::new("s", "t");
@@ -291,7 +280,7 @@ mod tests {
     fn the_golden_file_keeps_what_was_left_out() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
         let seen = LastSeen::read(&dir, "v2", "east");
-        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(path(&dir, "v2")).unwrap());
+        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(SEEN.path(&dir, "v2")).unwrap());
         let lines: Vec<_> = seen.left_out.iter().map(LeftOut::text).collect();
         assert_eq!(lines, ["too_many_topics: a", "s/u: topic_refused: b"]);
     }

@@ -35,12 +35,10 @@ use crate::batch::Direction;
 use crate::config::{
     Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, TopicPlan, direction,
 };
-use crate::control::mirror::cut_over::Pauses;
 use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
-use crate::state_dir::FileFaults;
-use crate::statefile::StateFiles;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
+use crate::statefile::{StateFiles, names};
 use crate::time::UnixMicros;
 
 /// How long the member on this machine may take to learn the direction, and between two looks.
@@ -282,7 +280,7 @@ fn handle_deletions(
 
 /// When the cutover has written its marker. Elsewhere in a group, the last save stands in for that.
 fn cutover_time(config: &Config, key: &str, all: &StateFiles) -> UnixMicros {
-    let marker = Pauses::new(&config.daemon.state_dir, &FileFaults::default()).cutover_marker(key);
+    let marker = names::CUTOVER.path(&config.daemon.state_dir, key);
     let marked = std::fs::metadata(marker).and_then(|file| file.modified()).ok();
     let marked = marked.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let marked = marked.and_then(|age| u64::try_from(age.as_micros()).ok());

@@ -43,7 +43,8 @@ use crate::coordination::{Key, Unit};
 use crate::os::clock::wall;
 use crate::shard::pipeline::gap_reporter::loss_of_last_gap;
 use crate::statefile::control::ControlState;
-use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};
+use crate::statefile::inspect::{FoundFile, newest_feeds};
+use crate::statefile::names::file_name;
 use crate::statefile::{FeedState, LastMessage, StateFile, StateFiles};
 
 /// Which positions to rebuild. The fields are the flags of `tidegate state rebuild`.

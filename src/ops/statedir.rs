@@ -5,19 +5,18 @@
 //! <state_dir>/<source>.<shard>.state   see `statefile`
 //! ```
 //! Opening creates nothing but the lock file: a missing directory is more often a wrong path or a
-//! missing mount than a first start. The files themselves are read by the driver's file layer.
+//! missing mount than a first start. The files themselves are read by [`state_dir`].
 #![allow(clippy::disallowed_methods)] // start-up and operator commands, before any shard exists
 
-use std::fs::{DirBuilder, OpenOptions};
+use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 pub use crate::state_dir::holder;
 use crate::state_dir::{self, DirLock, LockError};
-use crate::statefile::StateFiles;
 use crate::statefile::inspect::StateError;
-use crate::statefile::store::MODE;
+use crate::statefile::{StateFiles, names};
 
 /// A state directory held by this process until dropped.
 #[derive(Debug)]
@@ -98,15 +97,14 @@ pub(crate) fn create(dir: &Path) -> Result<(), StateDirError> {
     let failed = |why| StateDirError::Io { step: "creating", path: dir.to_owned(), why };
     let missing: Vec<&Path> = dir.ancestors().take_while(|it| !it.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-    let mut parents = missing.iter().filter_map(|it| it.parent());
-    parents.try_for_each(|parent| std::fs::File::open(parent)?.sync_all()).map_err(failed)
+    missing.into_iter().try_for_each(state_dir::sync_directory_of).map_err(failed)
 }
 
 /// Checks that this user can create files in the directory, by creating and removing one.
 pub fn probe_writable(dir: &Path) -> Result<(), StateDirError> {
-    let path = dir.join(format!("write-probe.{}", std::process::id()));
+    let path = dir.join(names::write_probe(std::process::id()));
     let failed = |why| StateDirError::Io { step: "creating a file in", path: dir.to_owned(), why };
-    OpenOptions::new().write(true).create_new(true).mode(MODE).open(&path).map_err(failed)?;
+    state_dir::create_new(&path).map_err(failed)?;
     std::fs::remove_file(&path).map_err(failed)
 }
 

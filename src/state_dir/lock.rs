@@ -7,15 +7,14 @@
 
 use std::fs::{self, TryLockError};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::statefile::store::MODE;
+use super::open_lock_file;
+use crate::statefile::names;
 
-/// Locked by the daemon that owns the directory.
-const LOCK_FILE: &str = "lock";
 /// How long to wait for a lock without a live holder.
 const WAIT: Duration = Duration::from_secs(2);
 /// How long to wait for a lock whose holder seems alive.
@@ -63,7 +62,7 @@ pub enum LockError {
 
 /// The file that is locked.
 pub fn lock_path(dir: &Path) -> PathBuf {
-    dir.join(LOCK_FILE)
+    dir.join(names::DIR_LOCK)
 }
 
 /// Locks the directory, or reports the holder. Blocks for at most [`WAIT`] while the holder may be
@@ -71,17 +70,7 @@ pub fn lock_path(dir: &Path) -> PathBuf {
 pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
     let named = || dir.display().to_string();
     let unusable = |e: io::Error| LockError::Unusable { dir: named(), why: e.to_string() };
-    let mut file = fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(MODE)
-        // Following a symlink would truncate a file elsewhere.
-        .custom_flags(libc::O_NOFOLLOW)
-        .open(lock_path(dir))
-        .map_err(unusable)?;
-    super::keep_dir_owner(&file, &lock_path(dir));
+    let mut file = open_lock_file(&lock_path(dir)).map_err(unusable)?;
     let started = Instant::now();
     loop {
         match file.try_lock() {

@@ -1,4 +1,6 @@
-//! Reads and writes state files, and locks their directory ([`lock`](mod@lock)).
+//! Owns the state directory: it reads and writes the state files, changes the files beside them
+//! ([`durable`], [`pauses`]), and locks the directory ([`lock`](mod@lock)) or one source
+//! ([`source_lock`]). [`crate::statefile::names`] has the name of every file.
 //!
 //! [`Save`] decides which operation comes next, and this module performs it and passes back the
 //! result. With io_uring the operations are asynchronous. With epoll they are blocking system
@@ -8,12 +10,14 @@
 //! crash has left is never read; the next save replaces it.
 
 #![allow(clippy::disallowed_methods, reason = "the files of the state directory live here")]
-#![allow(clippy::disallowed_methods, reason = "the driver's files live here")]
 
 mod blocking;
+mod durable;
 mod faults;
 mod lock;
 mod owner;
+mod pauses;
+pub(crate) mod source_lock;
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -30,15 +34,20 @@ use monoio::fs::{File, OpenOptions};
 use rkyv::util::AlignedVec;
 
 pub(crate) use self::blocking::{BlockingCalls, DirAccess};
+pub(crate) use self::durable::{
+    create_marker, create_new, has_entry, open_lock_file, remove, replace, replace_or_remove,
+    replace_unsynced, sync_directory_of, write_control, write_error,
+};
 use self::faults::InjectedFault;
 pub use self::faults::{FAULTS_ENV, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
 use self::owner::DirOwner;
-pub(crate) use self::owner::keep_dir_owner;
+pub(crate) use self::pauses::Pauses;
+use crate::statefile::StateFiles;
 use crate::statefile::format::BLOCK;
-use crate::statefile::inspect::{FoundFile, StateError, parse_file_name};
+use crate::statefile::inspect::{FoundFile, StateError};
+use crate::statefile::names::{self, parse_file_name};
 use crate::statefile::store::{Errno, Op, Save, SaveError};
-use crate::statefile::{StateFiles, control};
 
 /// The size limit of a state file. Ten thousand feeds with all their gap records fill a tenth of
 /// it.
@@ -152,20 +161,20 @@ pub(crate) fn read_state_files_of(
     dir: &Path,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<StateFiles, StateError> {
-    let mut names = Vec::new();
+    let mut listed = Vec::new();
     for entry in fs::read_dir(dir).map_err(|error| unreadable_file_error(dir, &error))? {
         let entry = entry.map_err(|error| unreadable_file_error(dir, &error))?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         if let Some((source, shard)) = parse_file_name(&name) {
-            names.push((source.to_owned(), Some(shard), entry.path()));
-        } else if let Some(source) = control::parse_file_name(&name) {
-            names.push((source.to_owned(), None, entry.path()));
+            listed.push((source.to_owned(), Some(shard), entry.path()));
+        } else if let Some(source) = names::CONTROL.source_of(&name) {
+            listed.push((source.to_owned(), None, entry.path()));
         }
     }
-    names.retain(|(source, ..)| is_wanted(source));
-    names.sort();
+    listed.retain(|(source, ..)| is_wanted(source));
+    listed.sort();
     let mut files = StateFiles::default();
-    for (source, shard, path) in names {
+    for (source, shard, path) in listed {
         let bytes = read_bytes(&path);
         // A running daemon may have removed this control file since the directory was listed.
         if shard.is_none() && bytes.is_err() && fs::symlink_metadata(&path).is_err() {
@@ -191,15 +200,13 @@ pub fn settle(dir: &Path, found: &[FoundFile]) -> io::Result<()> {
 /// Durably renames a state file to `<file>.aside-<stamp>`, which the daemon ignores, and returns
 /// the new path. Blocks.
 pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
-    let mut name = file.as_os_str().to_owned();
-    name.push(format!(".aside-{stamp}"));
-    let aside = PathBuf::from(name);
+    let aside = names::aside(file, stamp);
     if aside.try_exists()? {
         let why = format!("{} exists already", aside.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
     fs::rename(file, &aside)?;
-    fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()?;
+    sync_directory_of(file)?;
     Ok(aside)
 }
 

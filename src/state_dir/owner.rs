@@ -36,7 +36,7 @@ impl DirOwner {
 /// Gives `file` to the owner of its directory, if this process is root's. The file must have been
 /// opened at `path` without following a symbolic link. A file with several hard links is left
 /// alone, because it may also be one of root's own, outside the directory.
-pub(crate) fn keep_dir_owner(file: &File, path: &Path) {
+pub(super) fn keep_dir_owner(file: &File, path: &Path) {
     if let Some(owner) = path.parent().and_then(DirOwner::of)
         && file.metadata().is_ok_and(|meta| meta.is_file() && meta.nlink() == 1 && meta.uid() == 0)
     {

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::facts::{Fact, FactKey, FactKind};
 use super::FeedState;
-use super::inspect::is_source_key;
 use super::markers::released_divergence;
 use crate::batch::TopicName;
 
@@ -153,16 +152,6 @@ impl From<StoredStop> for Stop {
         }
         Stop { reason, detail, since, epoch, position, cause }
     }
-}
-
-/// `<source>.control`.
-pub(crate) fn file_name(source: &str) -> String {
-    format!("{source}.control")
-}
-
-/// The source of a control file's name.
-pub(crate) fn parse_file_name(name: &str) -> Option<&str> {
-    name.strip_suffix(".control").filter(|source| is_source_key(source))
 }
 
 impl ControlState {

@@ -22,7 +22,7 @@ use rkyv::{from_bytes, rancor};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6, BodyV7};
-use super::inspect::{is_source_key, parse_file_name};
+use super::names::{is_source_key, parse_file_name};
 use super::routed::OpaqueCheckpoint;
 use super::snapshots;
 use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, StateFile, capture};

@@ -1,5 +1,5 @@
-//! A combined view of several state files: their names, the newest entry of every feed, and the
-//! report of `tidegate state show`.
+//! A combined view of several state files: the newest entry of every feed, and the report of
+//! `tidegate state show`.
 //!
 //! After a change of shard count a feed has entries in several files, and the greatest (epoch,
 //! sequence) wins. Unusable files are always reported, because a start without one of the files
@@ -57,26 +57,6 @@ pub struct FoundFile {
     pub file: String,
     /// The decoded content.
     pub state: Result<StateFile, StateError>,
-}
-
-/// `<source>.<shard>.state`.
-pub fn file_name(source: &str, shard: u16) -> String {
-    format!("{source}.{shard}.state")
-}
-
-/// Source and shard of a state file's name; `None` for any other name, temp files included.
-pub fn parse_file_name(name: &str) -> Option<(&str, u16)> {
-    let (source, shard) = name.strip_suffix(".state")?.rsplit_once('.')?;
-    let number: u16 = shard.parse().ok()?;
-    // Accept only the canonical spelling, not "07" or "+7".
-    (is_source_key(source) && number.to_string() == shard).then_some((source, number))
-}
-
-/// Whether `key` is one or more of `a-z`, `0-9`, `_` and `-`, which are valid both in a file name
-/// and in a TOML key.
-pub fn is_source_key(key: &str) -> bool {
-    let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
-    !key.is_empty() && key.bytes().all(allowed)
 }
 
 /// The newest entry of every feed in the files of one source, in order of name and partition.
@@ -369,41 +349,11 @@ fn counters_report(counters: &Counters) -> CountersReport {
 #[cfg(test)]
 mod tests {
     use super::super::format::{Fault, decode};
-    use super::super::samples::{any_state, fresh_feed, full_feed, full_state};
+    use super::super::samples::{fresh_feed, full_feed, full_state};
     use super::*;
-    use proptest::prelude::*;
 
     fn on_shard(shard: u16, feeds: Vec<FeedState>) -> StateFile {
         StateFile { shard, feeds, ..full_state() }
-    }
-
-    #[test]
-    fn names_of_state_files_and_no_others_are_read_back() {
-        assert_eq!(parse_file_name(&file_name("a_b-9", 65535)), Some(("a_b-9", 65535)));
-        for other in [
-            "orders.0.state.tmp",
-            "orders.0.state.corrupt-1",
-            "orders.state",
-            ".0.state",
-            "orders.00.state",
-            "orders.+1.state",
-            "orders.65536.state",
-            "a.b.0.state",
-            "Orders.0.state",
-            "../orders.0.state",
-            "orders.0.stat",
-            "",
-        ] {
-            assert_eq!(parse_file_name(other), None, "{other}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn every_file_name_leads_back(state in any_state()) {
-            let name = file_name(&state.source, state.shard);
-            prop_assert_eq!(parse_file_name(&name), Some((&*state.source, state.shard)));
-        }
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Positions on disk: one file per source and shard, replaced whole by every save.
 //!
-//! [`mod@format`] defines the bytes, [`store`] is the state machine of an atomic write, and
-//! [`inspect`] builds the report of `tidegate state`. This module opens no file: the driver
-//! performs the operations. Generations only grow, and a torn file never wins (I4).
+//! [`mod@format`] defines the bytes, [`names`] names the files, [`store`] is the state machine of
+//! an atomic write, and [`inspect`] builds the report of `tidegate state`. This module opens no
+//! file: `state_dir` performs the operations. Generations only grow, and a torn file never wins
+//! (I4).
 
 mod archive;
 pub(crate) mod balanced_acks;
@@ -18,6 +19,7 @@ pub(crate) mod leftover;
 pub(crate) mod markers;
 #[cfg(test)]
 pub mod model_disk;
+pub mod names;
 pub(crate) mod routed;
 #[cfg(test)]
 mod samples;

@@ -87,6 +87,15 @@ impl OpaqueCheckpoint {
         self.kind == RESET_KIND && self.version == MIRROR_ACKS_VERSION
     }
 
+    /// Whether a mirror's state file may hold this entry: its acks, or the record of a reset.
+    pub fn is_allowed_for_mirror(&self) -> bool {
+        self.kind == RESET_KIND
+    }
+
+    pub fn is_tails(&self) -> bool {
+        self.kind == TAILS_KIND
+    }
+
     /// Whether this is a source's position, and not an entry that the feed saves beside it.
     pub fn is_of_source(&self) -> bool {
         ![OFFSETS_KIND, RESET_KIND, TAILS_KIND].contains(&&*self.kind)
@@ -109,7 +118,7 @@ impl RoutedState {
     }
 
     pub fn has_tails(&self) -> bool {
-        matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == TAILS_KIND)
+        matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.is_tails())
     }
 
     pub fn of_slot(

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use super::format::BLOCK;
-use super::inspect::file_name;
+use super::names::{file_name, temporary};
 use crate::sabotage::Sabotage;
 
 /// Permissions of a state file.
@@ -171,12 +171,12 @@ impl Save {
     /// Starts a save of `image` as the file of `source` on `shard`. `direct` bypasses the page
     /// cache.
     pub fn new(dir: &Path, source: &str, shard: u16, image: Vec<u8>, direct: bool) -> Save {
-        let name = file_name(source, shard);
+        let file = dir.join(file_name(source, shard));
         debug_assert_eq!(image.len() % BLOCK, 0, "format::encode pads to whole blocks");
         Save {
             dir: dir.to_owned(),
-            temp: dir.join(format!("{name}.tmp")),
-            file: dir.join(name),
+            temp: temporary(&file),
+            file,
             image,
             direct,
             refused_direct: false,

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 use tidegate::batch::{DeltaPiece, Fingerprint, Gap, Repeat, TopicName};
 use tidegate::internals::{StateDir, send_signal};
-use tidegate::statefile::inspect::file_name;
+use tidegate::statefile::names::file_name;
 use tidegate::statefile::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
     StateFile, UnfinishedState, format,

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::event::Input;
 use crate::statefile::format::decode;
-use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
+use crate::statefile::inspect::FoundFile;
 use crate::statefile::model_disk::{self, Direct, Survival};
+use crate::statefile::names::{file_name, parse_file_name};
 use crate::statefile::store::{Op, Save};
 use crate::statefile::{CaptureState, FeedState, OpaqueState, StateFile, StateFiles};
 

@@ -5,10 +5,10 @@
 //! still refuses is therefore tried again by the next replay.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -18,8 +18,8 @@ use super::runs::{NO_OFFSETS, OffsetRuns};
 use crate::batch::TopicName;
 use crate::iggy_client::admin::{AdminError, PartitionClient};
 use crate::iggy_wire::{MessageView, Record};
-use crate::state_dir::keep_dir_owner;
-use crate::statefile::store::MODE;
+use crate::state_dir;
+use crate::statefile::names;
 
 const VERSION: u32 = 1;
 /// Stands for the digest of an expired letter. Any message at its offset is of a later log.
@@ -116,14 +116,14 @@ pub(super) type FileStamp = (u64, u64, i64, i64);
 
 impl ProgressFile {
     pub fn new(state_dir: &Path, source: &str) -> ProgressFile {
-        ProgressFile { path: state_dir.join(format!("{source}.replayed")) }
+        ProgressFile { path: names::REPLAYED.path(state_dir, source) }
     }
 
     /// Keeps other commands that settle letters of the source out, until the result is closed.
     pub fn lock(&self) -> Result<File, String> {
-        let path = self.path.with_added_extension("lock");
+        let path = names::lock_of(&self.path);
         let failed = |why: io::Error| format!("{path:?} cannot be locked: {why}");
-        let file = create(&path).map_err(failed)?;
+        let file = state_dir::open_lock_file(&path).map_err(failed)?;
         match file.try_lock() {
             Ok(()) => Ok(file),
             Err(TryLockError::Error(why)) => Err(failed(why)),
@@ -154,22 +154,9 @@ impl ProgressFile {
     pub fn save(&self, progress: &mut Progress) -> Result<(), String> {
         progress.version = VERSION;
         let path = &self.path;
-        let new = path.with_added_extension("new");
-        let write = || {
-            let mut file = create(&new)?;
-            file.write_all(&serde_json::to_vec(progress)?)?;
-            file.sync_all()?;
-            fs::rename(&new, path)?;
-            File::open(path.with_file_name("."))?.sync_all()
-        };
+        let write = || state_dir::replace(path, &serde_json::to_vec(progress)?);
         write().map_err(|why| format!("{path:?} cannot be saved: {why}"))
     }
-}
-
-fn create(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(MODE).custom_flags(libc::O_NOFOLLOW);
-    options.open(path).inspect(|file| keep_dir_owner(file, path))
 }
 
 impl Progress {

@@ -12,7 +12,6 @@ use crate::batch::{Direction, SourceKey};
 use crate::config::direction::{self, Reversal};
 use crate::config::{MirrorPlan, Partitions, RoutedPlan, SourcePlan};
 use crate::control::mirror::{held_topics, provision};
-use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::requests::ReopenCommand;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
@@ -21,8 +20,8 @@ use crate::control::{Control, RoutedSource, losses};
 use crate::coordination::retirement::TopicMarks;
 use crate::coordination::{Hold, LocalState, Member, Offer, Record, TopicFilter, View, record};
 use crate::os::clock::wall;
-use crate::state_dir::set_aside;
-use crate::statefile::StateFiles;
+use crate::state_dir::{Pauses, create_marker, set_aside};
+use crate::statefile::{StateFiles, names};
 use crate::status::admin_command::Reopen;
 use crate::status::reason;
 use crate::workers::Workers;
@@ -203,8 +202,8 @@ impl SharedSource {
         let has_it =
             |file: &Path| direction::read(file).is_ok_and(|it| it.as_ref() == Some(wanted));
         let is_cut_over = matches!(self.hold, Hold::CutOver(_));
-        let is_marker_left = !is_cut_over && has_it(&markers.cutover_marker(&self.key));
-        if has_it(&direction::path(dir, &self.key)) && !is_marker_left {
+        let is_marker_left = !is_cut_over && has_it(&names::CUTOVER.path(dir, &self.key));
+        if has_it(&names::DIRECTION.path(dir, &self.key)) && !is_marker_left {
             return Ok(());
         }
         markers.set_direction(&self.key, wanted, is_cut_over)
@@ -220,7 +219,7 @@ impl SharedSource {
                 "the group has its own state of this source, so this file was not adopted"
             );
         }
-        marker::create(dir, &self.key)?;
+        create_marker(&names::SHARED.path(dir, &self.key))?;
         // The source's header has taken over the pause and the list of topics.
         held_topics::write(dir, &self.key, &Default::default())?;
         Pauses::new(dir, &control.faults).set_paused(&self.key, false)?;

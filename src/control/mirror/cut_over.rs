@@ -1,7 +1,6 @@
 //! Adjusts the status of a source that `tidegate cutover` has stopped permanently, so that it shows
 //! `cut_over` as its only condition.
 
-pub(crate) use crate::control::pauses::Pauses;
 use crate::status::reason;
 use crate::status::report::{ShardReport, SourceFinding};
 

@@ -4,24 +4,20 @@
 //! Only commands write the file. The daemon reads it when it starts the source, and at every
 //! `pause` and `resume`. A shared source has the list in its header instead.
 
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::{fs, io};
 
-use super::control_file;
 use crate::batch::{SourceKey, TopicName};
+use crate::state_dir;
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::statefile::names;
 use crate::status::report::SourceFinding;
 use crate::status::{condition, reason};
 use crate::time::Now;
 
-fn path(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.topics"))
-}
-
 /// An error names the file. The caller must not take it for an empty list.
 pub(crate) fn read(dir: &Path, source: &str) -> Result<HeldTopics, String> {
-    let file = path(dir, source);
+    let file = names::TOPICS.path(dir, source);
     let held = match fs::read(&file) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HeldTopics::default()),
@@ -34,14 +30,11 @@ pub(crate) fn read(dir: &Path, source: &str) -> Result<HeldTopics, String> {
 
 /// Replaces the file durably, or removes it if the list is empty.
 pub(crate) fn write(dir: &Path, source: &str, held: &HeldTopics) -> io::Result<()> {
-    let file = path(dir, source);
-    if !held.is_empty() {
-        return control_file::replace_durably(&file, &serde_json::to_vec(held)?);
+    let file = names::TOPICS.path(dir, source);
+    if held.is_empty() {
+        return state_dir::remove(&file);
     }
-    match fs::remove_file(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| File::open(dir)?.sync_all()),
-    }
+    state_dir::replace(&file, &serde_json::to_vec(held)?)
 }
 
 pub(in crate::control) fn findings(

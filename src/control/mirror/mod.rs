@@ -5,7 +5,6 @@
 
 pub(crate) mod backlog;
 pub(crate) mod bandwidth;
-pub(crate) mod control_file;
 pub(crate) mod cut_over;
 pub(crate) mod discovery;
 pub(crate) mod feeds;

@@ -18,13 +18,12 @@ use toml::{Table, Value};
 
 use super::MigrationDisplay;
 use crate::config::{self, Config, ConfigErrors, MirrorPlan};
-use crate::control::mirror::control_file::replace_durably;
-use crate::control::mirror::cut_over::Pauses;
-use crate::control::source_lock::SourceLock;
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::statedir;
 use crate::secret::Secret;
-use crate::state_dir::FileFaults;
+use crate::state_dir::source_lock::SourceLock;
+use crate::state_dir::{self, FileFaults, Pauses};
+use crate::statefile::names;
 
 /// The key of the mirror.
 pub(crate) const SOURCE: &str = "migration";
@@ -210,7 +209,7 @@ impl MigrationDir {
         statedir::create(&self.state_dir()).map_err(|error| (Exit::State, error.to_string()))?;
         let lock = lock.map_or_else(|| self.lock(), Ok)?;
         if let Some(text) = &file.new_text {
-            let written = replace_durably(&self.config_file(), text.expose().as_bytes());
+            let written = state_dir::replace(&self.config_file(), text.expose().as_bytes());
             written.map_err(|error| self.failed(error))?;
         }
         Ok(lock)
@@ -223,7 +222,7 @@ impl MigrationDir {
     }
 
     pub fn how_to_finish_again(&self) -> String {
-        let marker = Pauses::new(&self.state_dir(), &FileFaults::default()).cutover_marker(SOURCE);
+        let marker = names::CUTOVER.path(&self.state_dir(), SOURCE);
         format!(
             "If no client has written to the new cluster yet, you can remove {} and run --finish \
              again, which then copies new messages, offsets and permissions.",

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::forget::EntrySelection;
 use crate::config::{Config, InitialOffset};
-use crate::control::mirror::control_file;
 use crate::ops::exit::{CommandFailure, Exit};
+use crate::state_dir;
 use crate::statefile::StateFiles;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
@@ -70,7 +70,7 @@ pub(crate) fn write(
     if files.control(source) == *kept {
         return Ok(());
     }
-    control_file::write(dir, source, kept).map_err(|error| {
+    state_dir::write_control(dir, source, kept).map_err(|error| {
         format!("{error}; run the same command again before the daemon is started")
     })
 }

@@ -17,18 +17,17 @@ use super::{check_source, load, set_aside};
 use crate::batch::SourceKey;
 use crate::config::Config;
 use crate::control::group::{home, marker};
-use crate::control::mirror::cut_over::Pauses;
-use crate::control::mirror::{control_file, held_topics};
-use crate::control::{import, losses};
+use crate::control::losses;
+use crate::control::mirror::held_topics;
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Hold, Key, Record, record};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::operator::Operator;
 use crate::ops::statedir::StateDir;
 use crate::os::clock::wall;
-use crate::state_dir::{self, FileFaults};
-use crate::statefile::inspect::file_name;
-use crate::statefile::{StateFiles, control};
+use crate::state_dir::{self, FileFaults, Pauses};
+use crate::statefile::StateFiles;
+use crate::statefile::names::{self, file_name};
 
 /// Exports the source `only`, or else every source, and returns their keys.
 pub(crate) fn export(
@@ -109,7 +108,8 @@ impl Export<'_> {
         source.lock_with("state export", |source| {
             // The source may never have run in this directory.
             if self.remaining(source)?.is_some() {
-                marker::create(self.dir, &key).map_err(|error| self.failed(&error))?;
+                state_dir::create_marker(&names::SHARED.path(self.dir, &key))
+                    .map_err(|error| self.failed(&error))?;
             }
             let header = source.header().cloned().unwrap_or_default();
             Ok(Header { moving: Some(home(self.dir)), ..header })
@@ -121,7 +121,8 @@ impl Export<'_> {
             self.write_files(&key, all, &header).map_err(|error| self.failed(&error))?;
         }
         // This also makes an earlier removal durable.
-        marker::remove(self.dir, &key).map_err(|error| self.failed(&error))?;
+        state_dir::remove(&names::SHARED.path(self.dir, &key))
+            .map_err(|error| self.failed(&error))?;
         let units = source.view.records_of(&key).map(|(unit, _)| unit.clone());
         let writes = units.map(|unit| Write::Delete(Key::State(unit))).collect();
         source.write(writes)?;
@@ -132,16 +133,16 @@ impl Export<'_> {
         let cache = self.local.of(source);
         set_aside(&cache).map_err(|(_, error)| error)?;
         if cache.controlled().next().is_some() {
-            state_dir::set_aside(&self.dir.join(control::file_name(source)), wall().0)?;
+            state_dir::set_aside(&names::CONTROL.path(self.dir, source), wall().0)?;
         }
         if let Some(mut file) = all.file {
             file.generation = 1 + cache.usable().map(|it| it.generation).max().unwrap_or(0);
-            control_file::replace_durably(&self.dir.join(file_name(source, 0)), &file.encode())?;
+            state_dir::replace(&self.dir.join(file_name(source, 0)), &file.encode())?;
         }
-        control_file::write(self.dir, source, &all.control).map_err(io::Error::other)?;
+        state_dir::write_control(self.dir, source, &all.control).map_err(io::Error::other)?;
         losses::write(self.dir, source, &header.losses).map_err(io::Error::other)?;
         if self.config.imports().contains_key(source) {
-            import::mark(self.dir, source)?;
+            state_dir::create_marker(&names::IMPORTED.path(self.dir, source))?;
         }
         let markers = Pauses::new(self.dir, &self.faults);
         markers.set_paused(source, header.hold != Hold::None)?;

@@ -9,15 +9,16 @@ use std::path::Path;
 use super::forget::EntrySelection;
 use super::shared_source::EtcdSource;
 use crate::config::Config;
-use crate::control::mirror::control_file;
 use crate::control::saved::routed_start;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::reset::ResetRecord;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::os::clock::wall;
+use crate::state_dir;
 use crate::statefile::control::{ControlState, FactKey, FactKind};
-use crate::statefile::inspect::{file_name, newest_feeds};
+use crate::statefile::inspect::newest_feeds;
+use crate::statefile::names::file_name;
 use crate::statefile::routed::RESET_SHARD;
 use crate::statefile::{StateFile, StateFiles};
 
@@ -45,7 +46,7 @@ pub(super) fn record_file(config: &Config, files: &StateFiles, source: &str) -> 
 pub(super) fn write(dir: &Path, file: StateFile) -> Result<(), CommandFailure> {
     let file = StateFile { shard: RESET_SHARD, ..file };
     let path = dir.join(file_name(&file.source, RESET_SHARD));
-    control_file::replace_durably(&path, &file.encode()).map_err(|error| {
+    state_dir::replace(&path, &file.encode()).map_err(|error| {
         (Exit::State, format!("writing {path:?} failed: {error}; nothing was reset"))
     })
 }

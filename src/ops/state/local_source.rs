@@ -6,14 +6,14 @@
 use std::path::Path;
 
 use crate::config::Config;
-use crate::control::source_lock::{self, SourceLock};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::running_source::{ConnectToDaemon, RunningSource};
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::ops::text;
 use crate::state_dir::LockError;
+use crate::state_dir::source_lock::{self, SourceLock};
 use crate::statefile::StateFiles;
-use crate::statefile::inspect::is_source_key;
+use crate::statefile::names::{self, is_source_key};
 
 /// What a command does if the source is neither paused nor stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl<'a> LocalSource<'a> {
         if_running: IfRunning,
     ) -> Result<LocalSource<'a>, CommandFailure> {
         let dir = &*config.daemon.state_dir;
-        let file = source_lock::path(dir, key);
+        let file = names::SOURCE_LOCK.path(dir, key);
         let busy =
             || (Exit::State, format!("another command holds {file:?}; wait for it to finish"));
         let held = match StateDir::open(dir) {

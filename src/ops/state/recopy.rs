@@ -19,15 +19,16 @@ use super::store::StateStore;
 use super::{check_source, control, load};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, ROUTED_MIRROR, RoutedMirrorPlan};
-use crate::control::mirror::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::iggy_routed;
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::statedir;
 use crate::os::clock::wall;
+use crate::state_dir;
 use crate::statefile::control::{ControlState, FactKind, Recopy, TopicPair};
-use crate::statefile::inspect::{file_name, newest_feeds};
+use crate::statefile::inspect::newest_feeds;
+use crate::statefile::names::file_name;
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, StateFile, StateFiles};
 
@@ -146,7 +147,7 @@ impl RecopyRequest<'_> {
         match &mut store {
             StateStore::Directory(source) => {
                 let path = source.dir.join(file_name(&file.source, file.shard));
-                control_file::replace_durably(&path, &file.encode())
+                state_dir::replace(&path, &file.encode())
                     .map_err(|error| (Exit::State, format!("writing {path:?} failed: {error}")))?;
             }
             StateStore::Etcd(source) => {

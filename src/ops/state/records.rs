@@ -11,13 +11,13 @@ use super::SetAside;
 use super::control::remembering;
 use super::shared_source::EtcdSource;
 use crate::config::Config;
-use crate::control::mirror::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::ops::exit::{CommandError, Exit};
 use crate::os::clock::wall;
-use crate::statefile::control::{self, ControlState, FactKey, FactKind};
-use crate::statefile::inspect::file_name;
+use crate::state_dir;
+use crate::statefile::control::{ControlState, FactKey, FactKind};
+use crate::statefile::names::{self, file_name};
 use crate::statefile::{FeedState, StateFile};
 
 /// See [`super::control::remember`].
@@ -105,15 +105,15 @@ pub(crate) fn keep_copy(
     let starts = (!all.control.is_empty()).then(|| all.control.encode());
     let files = [
         (file_name(key, 0), all.file.as_ref().map(StateFile::encode)),
-        (control::file_name(key), starts),
+        (names::CONTROL.name(key), starts),
     ];
     let files = files.into_iter().filter_map(|(name, image)| Some((prefix.clone(), name, image?)));
     let broken = broken.into_iter().enumerate().map(|(number, (unit, bytes))| {
-        (source.name(&Key::State(unit.clone())), format!("{key}.{number}.record"), bytes.to_vec())
+        (source.name(&Key::State(unit.clone())), names::etcd_record(key, number), bytes.to_vec())
     });
     let copy = |(from, name, image): (String, String, Vec<u8>)| {
-        let to = dir.join(format!("{name}.aside-{stamp}"));
-        match control_file::replace_durably(&to, &image) {
+        let to = names::aside(&dir.join(name), stamp);
+        match state_dir::replace(&to, &image) {
             Ok(()) => Ok((from, to.display().to_string())),
             Err(error) => {
                 let why = format!("copying {from} to {to:?} failed: {error}; nothing was changed");

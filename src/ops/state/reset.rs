@@ -21,10 +21,11 @@ use crate::ops::operator::Operator;
 use crate::ops::running_source::ConnectToDaemon;
 use crate::ops::statedir;
 use crate::os::clock::wall;
-use crate::statefile::StateFiles;
+use crate::state_dir::create_marker;
 use crate::statefile::control::{ControlState, FactKind};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
 use crate::statefile::routed::RESET_SHARD;
+use crate::statefile::{StateFiles, names};
 
 /// Which positions to forget.
 pub(crate) struct ResetRequest<'a> {
@@ -112,7 +113,8 @@ pub(super) fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), C
     let source = args.source.as_str();
     let dir = &plan.daemon.state_dir;
     let Some(path) = plan.imports().remove(source) else { return Ok(()) };
-    let marker = crate::control::import::mark(dir, source).map_err(|error| {
+    let marker = names::IMPORTED.path(dir, source);
+    create_marker(&marker).map_err(|error| {
         CommandError::Other(
             Exit::State,
             format!("writing to {dir:?} failed: {error}; nothing was reset"),

@@ -11,8 +11,8 @@ use crate::control::mirror::held_topics;
 use crate::coordination::{Key, Record, View, record};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::statedir::{self, StateDirError};
-use crate::statefile::StateFiles;
 use crate::statefile::format::FormatError;
+use crate::statefile::{StateFiles, names};
 use crate::workers::etcd::EtcdClient;
 
 /// Where the state of a source is.
@@ -154,7 +154,7 @@ pub(crate) fn locate(
                 "is in etcd, and the configuration has no [coordination]; add that table, and run \
                  `tidegate state export` to do without it. If etcd is lost for good, remove {:?} \
                  and {way_out}",
-                marker::path(dir, source)
+                names::SHARED.path(dir, source)
             )),
         };
     };

@@ -11,13 +11,12 @@ use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan, direction};
 use crate::control::group::home;
 use crate::control::losses;
-use crate::control::mirror::cut_over::Pauses;
 use crate::control::mirror::held_topics;
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use crate::coordination::{Header, Hold, Key, View};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
-use crate::state_dir::FileFaults;
+use crate::state_dir::{FileFaults, Pauses};
 use crate::statefile::StateFiles;
 use crate::workers::etcd::EtcdClient;
 

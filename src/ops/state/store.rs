@@ -10,12 +10,12 @@ use crate::batch::{Direction, TopicName};
 use crate::config::{Config, direction};
 use crate::control::group::home;
 use crate::control::losses;
-use crate::control::mirror::cut_over::Pauses;
 use crate::control::mirror::held_topics;
 use crate::coordination::{Header, Hold};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
-use crate::state_dir::FileFaults;
+use crate::state_dir::{FileFaults, Pauses};
 use crate::statefile::held_topics::HeldTopics;
+use crate::statefile::names;
 use crate::status::losses::{Loss, LossLedger};
 
 /// The command holds the source's lock there.
@@ -52,7 +52,7 @@ impl CutoverState {
         Ok(CutoverState {
             is_cut_over: is_marked,
             direction: direction::saved(dir, key).map_err(state)?,
-            failback: direction::read(&markers.cutover_marker(key)).map_err(state)?,
+            failback: direction::read(&names::CUTOVER.path(dir, key)).map_err(state)?,
         })
     }
 }

@@ -14,8 +14,8 @@ use super::SavedEntries;
 use super::outcome::{Verified, VerifyVerdict};
 use super::spans::OffsetSpan;
 use crate::batch::TopicName;
-use crate::control::mirror::control_file::replace_durably;
 use crate::ops::exit::{CommandFailure, Exit};
+use crate::state_dir;
 use crate::statefile::FeedState;
 
 /// One element of the file.
@@ -53,7 +53,7 @@ impl ComparedEnds {
 
     pub fn write(&self, file: &Path) -> Result<(), CommandFailure> {
         let failed = |error| (Exit::State, format!("cannot write {}: {error}", file.display()));
-        replace_durably(file, &self.encode()).map_err(failed)
+        state_dir::replace(file, &self.encode()).map_err(failed)
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -22,6 +22,7 @@ use crate::ingest::postgres::row::Spill;
 use crate::os::notify::Notify;
 use crate::os::queue::EventQueue;
 use crate::shard::event::Input;
+use crate::statefile::names;
 use crate::statefile::store::MODE;
 
 /// The queue of the spill task.
@@ -57,7 +58,7 @@ impl Spills {
 pub fn remove_all(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "spill") {
+        if path.extension().is_some_and(|extension| extension == names::SPILL_EXTENSION) {
             fs::remove_file(path)?;
         }
     }
@@ -71,7 +72,7 @@ async fn run(inner: Rc<SpillQueue>) {
             inner.changed.notified().await;
             continue;
         };
-        let path = |xid: u32| inner.dir.join(format!("{}.{xid}.spill", feed.0));
+        let path = |xid: u32| inner.dir.join(names::spill(feed, xid));
         let result = match op {
             Spill::Append { xid, offset, bytes } => append(&path(xid), offset, bytes).await,
             Spill::Read { xid, offset, length } => read(&path(xid), offset, length).await,

@@ -2,7 +2,7 @@
 
 use crate::statefile::StateFile;
 use crate::statefile::format::{BLOCK, HEADER_LEN, LATEST_VERSION, MAGIC, decode};
-use crate::statefile::inspect::file_name;
+use crate::statefile::names::file_name;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 /// `data` as a file, and as the body of one whose header fits, in each version.

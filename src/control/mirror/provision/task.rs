@@ -30,7 +30,7 @@ use crate::control::mirror::feeds::MirrorFeeds;
 use crate::control::mirror::offsets::task::OffsetSync;
 use crate::control::mirror::partition_search::PartitionSearch;
 use crate::control::mirror::readiness::task::ReadinessWatch;
-use crate::control::mirror::{control_file, held_topics, offsets, readiness, topic_watch};
+use crate::control::mirror::{held_topics, offsets, readiness, topic_watch};
 use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome};
 use crate::coordination::{Record, Unit};
@@ -45,6 +45,7 @@ use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::idling::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::state_dir;
+use crate::state_dir::write_control;
 use crate::statefile::StateFile;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
@@ -546,7 +547,7 @@ impl MirrorTask {
         }
         let Some(state) = machine.records().unsaved() else { return };
         let mut problem = self.save_problem.borrow_mut();
-        match control_file::write(&control.state_dir.access(), &self.plan.key, state) {
+        match write_control(&control.state_dir.access(), &self.plan.key, state) {
             Ok(()) => {
                 machine.records().handle_saved();
                 *problem = None;

@@ -16,8 +16,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::state_dir::keep_dir_owner;
-use crate::statefile::store::MODE;
+use super::open_lock_file;
+use crate::statefile::names::SOURCE_LOCK;
 
 /// A look at the lock holds it for a moment, so a command tries several times.
 const ATTEMPTS: u32 = 10;
@@ -29,13 +29,9 @@ pub(crate) struct SourceLock {
     _file: File,
 }
 
-pub(crate) fn path(dir: &Path, source: &str) -> PathBuf {
-    dir.join(format!("{source}.lock"))
-}
-
 /// Whether a command holds the lock. One that cannot be looked at counts as held.
 pub(crate) fn is_held(dir: &Path, source: &str) -> bool {
-    let path = path(dir, source);
+    let path = SOURCE_LOCK.path(dir, source);
     match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path) {
         Ok(file) => file.try_lock_shared().is_err(),
         Err(_) => path.exists(),
@@ -45,16 +41,13 @@ pub(crate) fn is_held(dir: &Path, source: &str) -> bool {
 impl SourceLock {
     /// `None` if another command holds it.
     pub fn take(dir: &Path, source: &str) -> io::Result<Option<SourceLock>> {
-        SourceLock::take_file(path(dir, source))
+        SourceLock::take_file(SOURCE_LOCK.path(dir, source))
     }
 
     /// Like [`SourceLock::take`], but for the lock file at `path`.
     pub fn take_file(path: PathBuf) -> io::Result<Option<SourceLock>> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).mode(MODE).custom_flags(libc::O_NOFOLLOW);
         for _ in 0..ATTEMPTS {
-            let file = options.open(&path)?;
-            keep_dir_owner(&file, &path);
+            let file = open_lock_file(&path)?;
             let inode = file.metadata()?.ino();
             match file.try_lock() {
                 // The last holder may have removed the file after it was opened here.
@@ -84,12 +77,12 @@ mod tests {
     fn one_command_at_a_time_holds_a_source_and_a_file_alone_holds_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        fs::write(path(dir, "orders"), "").unwrap();
+        fs::write(SOURCE_LOCK.path(dir, "orders"), "").unwrap();
         assert!(!is_held(dir, "orders"));
         let lock = SourceLock::take(dir, "orders").unwrap().unwrap();
         assert!(is_held(dir, "orders") && !is_held(dir, "audit"));
         assert!(SourceLock::take(dir, "orders").unwrap().is_none());
         drop(lock);
-        assert!(!is_held(dir, "orders") && !path(dir, "orders").exists());
+        assert!(!is_held(dir, "orders") && !SOURCE_LOCK.path(dir, "orders").exists());
     }
 }

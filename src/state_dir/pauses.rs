@@ -13,16 +13,14 @@
 //! the answer, it takes two small syncs, and a separate thread would let a resume overtake the
 //! pause before it.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::mirror::control_file::replace_durably;
+use super::{FileFaults, create_new, has_entry, replace, sync_directory_of};
 use crate::batch::Direction;
-use crate::config::direction;
-use crate::state_dir::{FileFaults, keep_dir_owner};
-use crate::statefile::store::MODE;
+use crate::statefile::names::{CUTOVER, DIRECTION, PAUSED};
 
 /// Markers of one state directory.
 #[derive(Clone, Copy)]
@@ -39,55 +37,47 @@ impl<'a> Pauses<'a> {
 
     /// Whether the source is paused. The caller must not take an error for "no".
     pub fn is_paused(self, source: &str) -> io::Result<bool> {
-        self.exists(&self.marker(source))
+        self.exists(&PAUSED.path(self.dir, source))
     }
 
     pub fn is_cut_over(self, source: &str) -> io::Result<bool> {
-        self.exists(&self.cutover_marker(source))
+        self.exists(&CUTOVER.path(self.dir, source))
     }
 
     /// Only a failback or an operator removes this marker.
     pub fn set_cut_over(self, source: &str, failback: Option<&Direction>) -> io::Result<()> {
-        let marker = self.cutover_marker(source);
+        let marker = CUTOVER.path(self.dir, source);
         self.mark(&marker)?;
-        failback.map_or(Ok(()), |direction| replace_durably(&marker, &direction.encode()))
+        failback.map_or(Ok(()), |direction| replace(&marker, &direction.encode()))
     }
 
     /// Ends the pause and the cutover. One rename removes the marker and saves its direction, so
     /// the source never runs in the old one.
     pub fn fail_back(self, source: &str) -> io::Result<()> {
-        let marker = self.cutover_marker(source);
+        let marker = CUTOVER.path(self.dir, source);
         self.set_paused(source, false)?;
         self.fault("mark_rename", &marker)?;
-        fs::rename(&marker, direction::path(self.dir, source))?;
+        fs::rename(&marker, DIRECTION.path(self.dir, source))?;
         self.sync_dir(&marker)
     }
 
     /// Saves the direction of a source, which `is_cut_over` or not.
     pub fn set_direction(self, source: &str, to: &Direction, is_cut_over: bool) -> io::Result<()> {
         if !is_cut_over {
-            self.unmark(&self.cutover_marker(source))?;
+            self.unmark(&CUTOVER.path(self.dir, source))?;
         }
-        replace_durably(&direction::path(self.dir, source), &to.encode())
-    }
-
-    pub fn cutover_marker(self, source: &str) -> PathBuf {
-        self.dir.join(format!("{source}.cutover"))
+        replace(&DIRECTION.path(self.dir, source), &to.encode())
     }
 
     fn exists(self, marker: &Path) -> io::Result<bool> {
         self.fault("mark_look", marker)?;
-        match fs::symlink_metadata(marker) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
-        }
+        has_entry(marker)
     }
 
     /// Creates or removes the marker durably. A failure is rolled back, and the error reports if
     /// the rollback failed too.
     pub fn set_paused(self, source: &str, paused: bool) -> io::Result<()> {
-        let marker = self.marker(source);
+        let marker = PAUSED.path(self.dir, source);
         match paused {
             true => self.mark(&marker),
             false => self.unmark(&marker),
@@ -127,9 +117,7 @@ impl<'a> Pauses<'a> {
 
     fn make(self, marker: &Path) -> io::Result<()> {
         self.fault("mark", marker)?;
-        let file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(marker)?;
-        keep_dir_owner(&file, marker);
-        Ok(())
+        create_new(marker).map(drop)
     }
 
     fn sync(self, path: &Path, step: &str) -> io::Result<()> {
@@ -144,18 +132,13 @@ impl<'a> Pauses<'a> {
 
     fn sync_dir(self, marker: &Path) -> io::Result<()> {
         self.fault("mark_sync_dir", marker)?;
-        File::open(self.dir)?.sync_all()
+        sync_directory_of(marker)
     }
 
     fn fault(self, step: &str, marker: &Path) -> io::Result<()> {
         self.faults
             .errno(step, marker)
             .map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
-    }
-
-    /// Source keys are `[a-z0-9_-]`: they cannot leave the directory.
-    pub fn marker(self, source: &str) -> PathBuf {
-        self.dir.join(format!("{source}.paused"))
     }
 }
 
@@ -225,7 +208,7 @@ mod tests {
     fn what_cannot_be_seen_is_an_error_and_never_no() {
         with("mark_look:eacces", |pauses| assert!(pauses.is_paused("orders").is_err()));
         with("", |pauses| {
-            std::os::unix::fs::symlink("nowhere", pauses.marker("orders")).unwrap();
+            std::os::unix::fs::symlink("nowhere", PAUSED.path(pauses.dir, "orders")).unwrap();
             assert!(pauses.is_paused("orders").unwrap(), "a link to nowhere");
             pauses.set_paused("orders", true).unwrap();
             pauses.set_paused("orders", false).unwrap();
