@@ -20,9 +20,9 @@ use super::null_sink::SLOTS;
 use super::testbed::{CaptureTestbed, RowInput, create_slot};
 use super::wait::ConditionWaiter;
 use super::workload::Workload;
-use super::{drain, finish, header, name_of, postgres, procfs, progress};
+use super::{drain, header, name_of, postgres, procfs, progress};
 use crate::bench::flags;
-use crate::cli::{Exit, report};
+use crate::ops::text::table;
 
 /// Rounds of the latency measurement for each side.
 const ROUNDS: u64 = 2;
@@ -86,9 +86,9 @@ pub enum Sink {
     Null,
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &CaptureArgs) -> Exit {
-    finish(args.json, if args.exactly_once { compare_exactly_once(args) } else { perform(args) })
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
+    if args.exactly_once { compare_exactly_once(args) } else { compare_with_recvlogical(args) }
 }
 
 /// A waiter whose limit suits this many rows.
@@ -96,7 +96,7 @@ pub(super) fn waiter_for(rows: u64) -> Result<ConditionWaiter, BenchError> {
     ConditionWaiter::for_bench(Duration::from_secs(WAIT + rows / SLOWEST))
 }
 
-fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
+fn compare_with_recvlogical(args: &CaptureArgs) -> Result<String, BenchError> {
     let show = |line: String| progress(args.json, line);
     let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
     let waiter = waiter_for(rows)?;
@@ -165,7 +165,7 @@ fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchError> {
         cpu.add_to(&mut json[name], "cpu_seconds_per_million");
         peak.add_to(&mut json[name], "peak_memory_mib");
     }
-    let table = report::table(&["", "rows/s", "CPU s per million", "peak MiB"], &lines);
+    let table = table(&["", "rows/s", "CPU s per million", "peak MiB"], &lines);
     Ok(match args.json {
         true => json_report(json, args.runs as usize, procfs::machine()).to_string(),
         false => {

@@ -6,10 +6,14 @@ use std::process::ExitStatus;
 use super::postgres::PostgresError;
 use super::session::SessionError;
 use crate::loopback::ControlError;
+use crate::ops::exit::{CommandError, Exit};
 
 /// Why a run has no result. `log` is the end of a child process's output.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
+    /// The arguments do not go together, or name a file that cannot be used.
+    #[error("{0}")]
+    Usage(String),
     #[error("interrupted while waiting for {what}; {cleanup}")]
     Interrupted { what: String, cleanup: &'static str },
     #[error(
@@ -42,6 +46,13 @@ pub enum BenchError {
     Postgres(#[from] PostgresError),
     #[error(transparent)]
     Session(#[from] SessionError),
+}
+
+impl From<BenchError> for CommandError {
+    fn from(error: BenchError) -> CommandError {
+        let exit = if matches!(error, BenchError::Usage(_)) { Exit::Usage } else { Exit::Findings };
+        CommandError::Other(exit, error.to_string())
+    }
 }
 
 impl BenchError {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::drain::Drained;
 use super::latency::CommitLatencies;
 use super::relay::RUNS_WORTH;
-use crate::cli::report;
+use crate::ops::text::table;
 
 /// Bytes of a MiB.
 pub const MIB: f64 = 1_048_576.0;
@@ -160,7 +160,7 @@ impl CaptureFigures {
             latency(99),
         ];
         let (speed, cpu) = self.ratios();
-        let table = report::table(&[HEADING, "tidegate", "pg_recvlogical"], &lines);
+        let table = table(&[HEADING, "tidegate", "pg_recvlogical"], &lines);
         format!("{table}ratio: rows a second {speed}, CPU {cpu}")
     }
 }
@@ -240,7 +240,7 @@ pub(super) fn report_runs<Run>(
     }
     let line = |&(_, label, digits, of): &Figure<Run>| vec![label.into(), spread(of).shown(digits)];
     let lines: Vec<_> = figures.iter().map(line).collect();
-    text_report(&report::table(&["", HEADING], &lines), runs.len())
+    text_report(&table(&["", HEADING], &lines), runs.len())
 }
 
 #[cfg(test)]

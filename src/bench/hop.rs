@@ -16,7 +16,7 @@ use super::pace::{Latencies, Pace};
 use super::relay::{Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Upstream};
 use super::wait::ConditionWaiter;
 use crate::bench::flags;
-use crate::cli::report;
+use crate::ops::text::table;
 use std::time::Duration;
 
 /// Seconds that a wait may take beyond the length of a run.
@@ -126,5 +126,5 @@ fn text(direct: &[Latencies], mirrored: &[Latencies]) -> String {
         let added = mirrored.median - direct.median;
         vec![name.to_owned(), direct.shown(0), mirrored.shown(0), format!("{added:.0}")]
     });
-    text_report(&report::table(&[HEADING, "direct", "mirrored", "added"], &lines), direct.len())
+    text_report(&table(&[HEADING, "direct", "mirrored", "added"], &lines), direct.len())
 }

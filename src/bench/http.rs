@@ -29,8 +29,8 @@ use super::wait::ConditionWaiter;
 use super::webhooks::{ROUTES, WHO, WebhookSender, WebhookTestbed, webhook};
 use super::{machine, procfs};
 use crate::bench::flags;
-use crate::cli::report;
 use crate::loopback::ServerOptions;
+use crate::ops::text::table;
 use crate::os::limits::raise_open_files;
 
 /// How long a daemon may take to start.
@@ -118,7 +118,7 @@ pub(super) fn perform(args: &HttpArgs) -> Result<String, BenchError> {
         let cells = cases.iter().map(|case| case.spread(of).shown(digits));
         [heading.to_owned()].into_iter().chain(cells).collect()
     });
-    Ok(text_report(&report::table(&heads, &lines), runs))
+    Ok(text_report(&table(&heads, &lines), runs))
 }
 
 impl WebhookCase {

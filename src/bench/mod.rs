@@ -46,8 +46,9 @@ use serde_json::Value;
 
 use self::error::BenchError;
 use self::header::header;
-use crate::cli::{Exit, report};
 use crate::loopback::{Message, Server, ServerOptions};
+use crate::ops::exit::{CommandError, Exit};
+use crate::ops::text::out;
 
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "built once")]
@@ -92,47 +93,41 @@ pub(crate) enum Benchmark {
 }
 
 impl Benchmark {
-    /// `matches` tells which arguments were given.
-    pub fn run(&self, matches: &ArgMatches) -> Exit {
-        match self {
-            Self::Capture(args) => capture::run(args),
-            Self::Relay(args) => relay::run(&args.clone().with_omissions(matches)),
-            Self::Latency(args) => finish(args.json, hop::perform(args)),
-            Self::Live(args) => relay::live::run(args),
-            Self::Restart(args) => relay::live::restart::run(args),
-            Self::Commit(args) => saves::run(args),
-            Self::Idle(args) => finish(args.json, relay::idle::perform(args)),
-            Self::Strain(args) => relay::strain::run(args),
-            Self::Copy(args) => relay::run_copy(args),
-            Self::Route(args) => route::run(args),
-            Self::Pack(args) => finish(args.json, pack::perform(args)),
-            Self::Http(args) => finish(args.json, http::perform(args)),
-            Self::Poll(args) => finish(args.json, poll::perform(args)),
-            Self::Snapshot(args) => finish(args.json, snapshot::perform(args)),
-            Self::File(args) => finish(args.json, file::perform(args)),
-            Self::Placement(args) => finish(args.json, placement::perform(args)),
-            Self::Verify(args) => finish(args.json, verify::perform(args)),
-            Self::Coordination(args) => finish(args.json, relay::coordination::perform(args)),
-        }
-    }
-}
-
-/// Prints the report or the error.
-fn finish(json: bool, outcome: Result<String, BenchError>) -> Exit {
-    let has_leftover = relay::take_leftover_flag();
-    match outcome {
-        Ok(text) => {
-            report::out(&text);
-            if has_leftover { Exit::Findings } else { Exit::Ok }
-        }
-        Err(error) => report::fail(json, Exit::Findings, &error.to_string()),
+    /// Runs the benchmark and prints its report. `matches` tells which arguments were given.
+    pub fn run(&self, matches: &ArgMatches) -> Result<Exit, CommandError> {
+        let report = match self {
+            Self::Capture(args) => capture::perform(args),
+            Self::Relay(args) => relay::perform(&args.clone().with_omissions(matches)),
+            Self::Latency(args) => hop::perform(args),
+            Self::Live(args) => relay::live::perform(args),
+            Self::Restart(args) => relay::live::restart::perform(args),
+            Self::Commit(args) => saves::perform(args),
+            Self::Idle(args) => relay::idle::perform(args),
+            Self::Strain(args) => relay::strain::perform(args),
+            Self::Copy(args) => {
+                relay::run_copy(args).map_err(|error| (Exit::Findings, error.to_string()))?;
+                return Ok(Exit::Ok);
+            }
+            Self::Route(args) => route::perform(args),
+            Self::Pack(args) => pack::perform(args),
+            Self::Http(args) => http::perform(args),
+            Self::Poll(args) => poll::perform(args),
+            Self::Snapshot(args) => snapshot::perform(args),
+            Self::File(args) => file::perform(args),
+            Self::Placement(args) => placement::perform(args),
+            Self::Verify(args) => verify::perform(args),
+            Self::Coordination(args) => relay::coordination::perform(args),
+        };
+        let has_leftover = relay::take_leftover_flag();
+        out(&report?);
+        Ok(if has_leftover { Exit::Findings } else { Exit::Ok })
     }
 }
 
 /// Prints a progress line, unless the output is JSON.
 pub(crate) fn progress(json: bool, line: String) {
     if !json {
-        report::out(&line);
+        out(&line);
     }
 }
 

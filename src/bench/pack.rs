@@ -15,10 +15,10 @@ use super::events::EventGenerator;
 use super::figures::{Spread, json_report, rounded, text_report};
 use super::machine;
 use super::relay::RUNS_WORTH;
-use crate::cli::report;
 use crate::gateway::codec::{Direction, Effort, Format, MAX_BLOCK_LEN, Packer, Unpacker};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, ReplyHeader};
+use crate::ops::text::table;
 use crate::os::clock::thread_cpu_time;
 
 /// The most bytes that are read from a file of payloads.
@@ -239,7 +239,7 @@ impl PackFigures {
             [[series.name.clone(), size], speeds].concat()
         };
         let heads = ["effort", "bytes per message", "pack, MB/s", "unpack, MB/s"];
-        let table = report::table(&heads, &self.all().map(row).collect::<Vec<_>>());
+        let table = table(&heads, &self.all().map(row).collect::<Vec<_>>());
         format!(
             "{} messages, {:.1} bytes each in Iggy's frames\n\n{table}\n\
              The default effort, fast, packs at {:.2} of the speed of zstd alone.",

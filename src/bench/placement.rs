@@ -18,8 +18,8 @@ use super::relay::RUNS_WORTH;
 use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
 use super::{flags, machine, plain_message, start_broker};
-use crate::cli::report;
 use crate::loopback::{Fault, Message, Scope, Server, Times};
+use crate::ops::text::table;
 
 const WHO: &str = "tidegate";
 const WAIT: Duration = Duration::from_secs(120);
@@ -131,7 +131,7 @@ pub(super) fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
     }
     let figures = FIGURES.map(|(_, heading, _)| heading);
     let heads = [&["load", "round trip", "placement"][..], &figures, &["ratio"]].concat();
-    Ok(text_report(&report::table(&heads, &lines), runs))
+    Ok(text_report(&table(&heads, &lines), runs))
 }
 
 /// A running mirror between two built-in brokers.

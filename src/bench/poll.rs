@@ -14,7 +14,7 @@ use super::null_sink::SLOTS;
 use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
 use super::{drain, header, machine, name_of, postgres, progress};
-use crate::cli::report;
+use crate::ops::text::table;
 
 const SIDES: [&str; 3] = ["ours", "psql", "capture"];
 
@@ -100,6 +100,6 @@ fn add_figures(sides: &[SideMeasurements; 3], rows: u64, result: &mut Value) -> 
     let rate = rounded(rate[0].ratio(rate[1]));
     let cpu = rounded(cpu[0].ratio(cpu[2]));
     result["ratio"] = json!({ "rows_per_second_to_psql": rate, "cpu_to_capture": cpu });
-    let table = report::table(&[HEADING, "polling", "psql", "capture"], &lines);
+    let table = table(&[HEADING, "polling", "psql", "capture"], &lines);
     format!("{table}ratio: rows a second {rate} of psql, CPU {cpu} of the capture")
 }

@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 
 use super::error::BenchError;
 use super::figures::{Spread, rounded};
+use super::procfs;
 use super::rows::RowWorkload;
-use super::{finish, procfs};
-use crate::cli::{Exit, report};
 use crate::config::{Config, RoutedPlan, SystemSecrets};
 use crate::fanout::Failure;
 use crate::iggy_wire::{Reply, Request, TopicInfo, TopicOption};
 use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark;
+use crate::ops::text::table;
 use crate::time::Millis;
 
 /// Arguments of `tidegate bench route`.
@@ -54,12 +54,8 @@ pub(super) struct RoutingRun {
     sends: u64,
 }
 
-/// Measures and prints.
-pub fn run(args: &RouteArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &RouteArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &RouteArgs) -> Result<String, BenchError> {
     let case = |&destinations: &u32| RoutingCase {
         destinations,
         rows: args.rows as f64,
@@ -79,7 +75,7 @@ fn perform(args: &RouteArgs) -> Result<String, BenchError> {
         Spread::of(rounds.map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)));
     if !args.json {
         let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
-        let table = report::table(&heads, &cases.iter().map(RoutingCase::line).collect::<Vec<_>>());
+        let table = table(&heads, &cases.iter().map(RoutingCase::line).collect::<Vec<_>>());
         return Ok(format!("{table}ratio: rows a second {}", ratio.shown(3)));
     }
     let report = json!({

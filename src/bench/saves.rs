@@ -16,8 +16,8 @@ use super::relay::{CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upst
 use super::wait::ConditionWaiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
 use crate::bench::scratch::Scratch;
-use crate::bench::{finish, flags, joined};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, joined};
+use crate::ops::text::table;
 use crate::os::runtime::Runtimes;
 use crate::state_dir::{FileFaults, StateDir, save};
 use crate::statefile::{FeedState, LastMessage, StateFile};
@@ -64,12 +64,8 @@ struct SaveRun {
     bytes: usize,
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &CommitArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &CommitArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &CommitArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let mut alone = Vec::new();
     let mut loaded = Vec::new();
@@ -216,7 +212,7 @@ fn text(alone: &[SaveRun], loaded: &[SaveRun]) -> String {
         line("one save, p50 us", |runs| latency(runs, 50.0)),
         line("one save, p99 us", |runs| latency(runs, 99.0)),
     ];
-    let table = report::table(&[HEADING, "alone", "beside a mirror"], &lines);
+    let table = table(&[HEADING, "alone", "beside a mirror"], &lines);
     let first = alone.first();
     let how = match first.is_some_and(|run| run.direct) {
         true => "past the page cache",

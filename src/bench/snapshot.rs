@@ -13,7 +13,7 @@ use super::figures::{HEADING, SideMeasurements, Spread, json_report, rounded, te
 use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
 use super::{drain, header, machine, postgres, procfs, progress};
-use crate::cli::report;
+use crate::ops::text::table;
 
 /// Arguments of `tidegate bench snapshot`.
 #[derive(Debug, Args)]
@@ -120,7 +120,7 @@ impl SnapshotFigures {
             }
             lines.push(line);
         }
-        let table = report::table(&[HEADING, "snapshot", "psql"], &lines);
+        let table = table(&[HEADING, "snapshot", "psql"], &lines);
         (result, format!("{table}ratio: rows a second {ratio} of psql"))
     }
 }

@@ -128,13 +128,13 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         return Ok(report::fail(json && is_report, exit, &error));
     }
     Ok(match command {
-        TopLevelCommand::Bench(benchmark) => benchmark.run(matches),
+        TopLevelCommand::Bench(benchmark) => report::exit_or_fail(json, benchmark.run(matches)),
         TopLevelCommand::Check(args) => check::run(&args),
         TopLevelCommand::Completions(args) => manual::completions(&args, command_line()),
         TopLevelCommand::Config(command) => command.run(),
         TopLevelCommand::Cutover(args) => cutover::run(&args),
         TopLevelCommand::DeadLetters(command) => command.run(),
-        TopLevelCommand::Demo(args) => args.run(),
+        TopLevelCommand::Demo(args) => report::exit_or_fail(json, args.run()),
         TopLevelCommand::Failback(args) => failback::run(&args),
         TopLevelCommand::Gateway(args) => args.run(),
         TopLevelCommand::Loopback(args) => args.run(),

@@ -29,8 +29,8 @@ use crate::bench::process::{Process, daemon_command};
 use crate::bench::progress;
 use crate::bench::scratch::{Scratch, free_port};
 use crate::bench::wait::ConditionWaiter;
-use crate::cli::{Exit, report};
 use crate::loopback::{Control, Crash, Server, ServerOptions};
+use crate::ops::text::out;
 
 /// All waits together.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -53,15 +53,11 @@ pub(crate) struct FailoverArgs {
     pub json: bool,
 }
 
-/// Runs the demonstration.
-pub(crate) fn run(args: &FailoverArgs) -> Exit {
-    match FailoverScenario::start(args.json).and_then(FailoverScenario::perform) {
-        Ok(outcome) => {
-            report::out(&if args.json { outcome.json().to_string() } else { outcome.text() });
-            if outcome.is_good() { Exit::Ok } else { Exit::Findings }
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+/// Runs the demonstration, prints its outcome, and returns whether that is good.
+pub(super) fn run(args: &FailoverArgs) -> Result<bool, BenchError> {
+    let outcome = FailoverScenario::start(args.json)?.perform()?;
+    out(&if args.json { outcome.json().to_string() } else { outcome.text() });
+    Ok(outcome.is_good())
 }
 
 struct FailoverScenario {

@@ -28,8 +28,8 @@ use crate::bench::process::{Process, daemon_command};
 use crate::bench::progress;
 use crate::bench::scratch::{Scratch, free_port};
 use crate::bench::wait::ConditionWaiter;
-use crate::cli::{Exit, report};
 use crate::loopback::{Control, Message, Server, ServerOptions};
+use crate::ops::text::{out, table};
 use crate::os::clock;
 
 /// All waits together, apart from the time that the link itself needs.
@@ -63,15 +63,11 @@ pub(crate) struct LinkArgs {
     pub json: bool,
 }
 
-/// Runs the demonstration; [`Exit::Ok`] only if both copies are exact.
-pub(crate) fn run(args: &LinkArgs) -> Exit {
-    match perform(args) {
-        Ok(outcome) => {
-            report::out(&if args.json { outcome.json().to_string() } else { outcome.text() });
-            if outcome.is_good() { Exit::Ok } else { Exit::Findings }
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+/// Runs the demonstration, prints its outcome, and returns whether that is good.
+pub(super) fn run(args: &LinkArgs) -> Result<bool, BenchError> {
+    let outcome = perform(args)?;
+    out(&if args.json { outcome.json().to_string() } else { outcome.text() });
+    Ok(outcome.is_good())
 }
 
 fn perform(args: &LinkArgs) -> Result<LinkOutcome, BenchError> {
@@ -257,7 +253,7 @@ impl LinkOutcome {
     fn text(&self) -> String {
         let LinkOutcome { direct, packed, .. } = self;
         let rows = [direct.row("without a gateway"), packed.row("with a gateway")];
-        let table = report::table(&["", "events a second", "link bytes per event", "copy"], &rows);
+        let table = table(&["", "events a second", "link bytes per event", "copy"], &rows);
         if !self.is_good() {
             return format!("\n{table}\nFAILED: a copy differs from the original");
         }

@@ -33,8 +33,9 @@ use crate::bench::error::BenchError;
 use crate::bench::process::Process;
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{joined, progress};
-use crate::cli::{Exit, report};
 use crate::loopback::{Control, Fault, Scope, ServerVersion, Times};
+use crate::ops::exit::{CommandError, Exit};
+use crate::ops::text::{complain, out};
 
 /// The limit on all waits together, for up to three million messages.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -84,13 +85,14 @@ pub(crate) struct DemoArgs {
 }
 
 impl DemoArgs {
-    pub fn run(&self) -> Exit {
-        match &self.demo {
+    pub fn run(&self) -> Result<Exit, CommandError> {
+        let is_good = match &self.demo {
             Some(DemoCommand::Routing(args)) => routing::run(args),
             Some(DemoCommand::Failover(args)) => failover::run(args),
             Some(DemoCommand::Link(args)) => link::run(args),
             None => run_mirror(self),
-        }
+        }?;
+        Ok(if is_good { Exit::Ok } else { Exit::Findings })
     }
 }
 
@@ -115,15 +117,7 @@ enum DemoCommand {
     Link(link::LinkArgs),
 }
 
-fn run_mirror(args: &DemoArgs) -> Exit {
-    match perform(args) {
-        Ok(true) => Exit::Ok,
-        Ok(false) => Exit::Findings,
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
-}
-
-fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
+fn run_mirror(args: &DemoArgs) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
     let waiter = ConditionWaiter::for_demo(limit)?;
     let testbed = DemoTestbed::build(args.messages, args.partitions, args.versions)?;
@@ -166,7 +160,7 @@ fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
         elapsed,
         cpu: scenario.cpu + scenario.mirror.cpu_so_far(),
     };
-    report::out(&if args.json { summary.json().to_string() } else { summary.text() });
+    out(&if args.json { summary.json().to_string() } else { summary.text() });
     if args.keep {
         scenario.keep()?;
     }
@@ -269,7 +263,7 @@ impl<'a> MirrorScenario<'a> {
 
     fn keep(&mut self) -> Result<(), BenchError> {
         let admin = self.testbed.admin();
-        report::complain(&format!(
+        complain(&format!(
             "running    http://{admin}/status and http://{admin}/metrics until Ctrl-C"
         ));
         self.waiter = self.waiter.without_limit();

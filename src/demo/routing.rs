@@ -22,8 +22,8 @@ use crate::bench::process::Process;
 use crate::bench::progress;
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::webhooks::{ROUTES, WHO, WebhookSender, WebhookTestbed, webhook};
-use crate::cli::{Exit, report};
 use crate::loopback::{Fault, Scope, ServerOptions, Times};
+use crate::ops::text::{out, table};
 
 /// All waits together.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -50,15 +50,11 @@ pub(crate) struct RoutingArgs {
     pub json: bool,
 }
 
-/// Runs the demonstration; [`Exit::Ok`] only if no webhook is lost or in another topic.
-pub(crate) fn run(args: &RoutingArgs) -> Exit {
-    match perform(args) {
-        Ok(outcome) => {
-            report::out(&if args.json { outcome.json().to_string() } else { outcome.text() });
-            if outcome.is_good() { Exit::Ok } else { Exit::Findings }
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+/// Runs the demonstration, prints its outcome, and returns whether that is good.
+pub(super) fn run(args: &RoutingArgs) -> Result<bool, BenchError> {
+    let outcome = perform(args)?;
+    out(&if args.json { outcome.json().to_string() } else { outcome.text() });
+    Ok(outcome.is_good())
 }
 
 fn perform(args: &RoutingArgs) -> Result<RoutingOutcome, BenchError> {
@@ -248,7 +244,7 @@ impl RoutingOutcome {
             [[event, stream, topic].map(str::to_owned), counts].concat()
         });
         let heads = ["event.type", "stream", "topic", "answered 200", "arrived", "repeated"];
-        let table = report::table(&heads, &rows.collect::<Vec<_>>());
+        let table = table(&heads, &rows.collect::<Vec<_>>());
         let verdict = if self.is_good() { "ok" } else { "FAILED" };
         let lost = self.lost();
         let misrouted = self.misrouted;

@@ -25,7 +25,6 @@ use super::Shape;
 use super::brokers::Upstream;
 use crate::bench::client::{BenchClient, BlockingSocket, ServerLogin, send_request};
 use crate::bench::joined;
-use crate::cli::{Exit, report};
 use crate::config::Shards;
 use crate::iggy_client::intake::Intake;
 use crate::iggy_client::stream::Stream;
@@ -72,14 +71,7 @@ pub struct CopyArgs {
 }
 
 /// Copies until it is killed.
-pub fn run(args: &CopyArgs) -> Exit {
-    match perform(args) {
-        Ok(()) => Exit::Ok,
-        Err(error) => report::fail(false, Exit::Findings, &error.to_string()),
-    }
-}
-
-fn perform(args: &CopyArgs) -> io::Result<()> {
+pub fn run(args: &CopyArgs) -> io::Result<()> {
     let endpoint = |name| -> io::Result<ServerLogin> {
         let text = std::env::var(name).map_err(io::Error::other)?;
         text.parse().map_err(io::Error::other)

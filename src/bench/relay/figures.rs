@@ -10,7 +10,7 @@ use crate::bench::figures::{
     HEADING, MIB, RunCount, Spread, json_report, or_dash, rounded, text_report,
 };
 use crate::bench::pace::Latencies;
-use crate::cli::report;
+use crate::ops::text::table;
 
 /// One run.
 #[derive(Clone, Copy, Debug)]
@@ -226,7 +226,7 @@ impl RelayFigures {
         lines.extend(of_link("bytes on the link per message", RelayRun::link_bytes_per_message));
         lines.extend(of_link("neighbour's round trip, ms", RelayRun::neighbour_millis));
         lines.extend(of_link("downloads' share of the link, %", RelayRun::download_percent));
-        let mut text = report::table(&heads, &lines);
+        let mut text = table(&heads, &lines);
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
         }

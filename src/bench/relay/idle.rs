@@ -13,7 +13,7 @@ use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{flags, machine};
-use crate::cli::report;
+use crate::ops::text::table;
 
 const WAIT: Duration = Duration::from_secs(300);
 /// Pause after the initial copy, so that the poll back-off reaches its maximum.
@@ -70,7 +70,7 @@ pub(crate) fn perform(args: &IdleArgs) -> Result<String, BenchError> {
             vec!["CPU, percent of a core".to_owned(), cpu.shown(2)],
             vec!["largest memory, MiB".to_owned(), memory.shown(1)],
         ];
-        return Ok(text_report(&report::table(&[HEADING, "tidegate"], &lines), runs));
+        return Ok(text_report(&table(&[HEADING, "tidegate"], &lines), runs));
     }
     let mut report =
         json!({ "topics": args.topics, "partitions": args.partitions, "seconds": args.seconds });

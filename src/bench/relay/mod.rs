@@ -53,10 +53,10 @@ use super::client::ServerLogin;
 use super::error::BenchError;
 use super::pace::{self, Pace};
 use super::wait::ConditionWaiter;
-use crate::bench::{finish, flags, name_of, progress};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, name_of, progress};
 use crate::config::budget::{LARGEST_BATCH, SHARD_BUFFERS};
 use crate::loopback::ServerVersion;
+use crate::ops::text::complain;
 
 /// A result from fewer runs is not reliable enough to quote.
 pub const RUNS_WORTH: u32 = 7;
@@ -358,35 +358,25 @@ impl Setting {
     }
 }
 
-pub(crate) fn run(args: &RelayArgs) -> Exit {
-    let configured = match args.check().and_then(|()| args.clusters.load()) {
-        Ok(configured) => configured,
-        Err(why) => return report::fail(args.json, Exit::Usage, &why),
-    };
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &RelayArgs) -> Result<String, BenchError> {
+    args.check().map_err(BenchError::Usage)?;
+    let configured = args.clusters.load().map_err(BenchError::Usage)?;
+    let payloads = args.payloads.load(args.record).map_err(BenchError::Usage)?;
+    // A gateway would reduce a repeated record to nothing.
     let may_compress = args.gateway || configured.is_some();
-    let payloads = match args.payloads.load(args.record) {
-        // A gateway would reduce a repeated record to nothing.
-        Ok(payloads) => payloads.or_else(|| may_compress.then(|| Payloads::random(args.size))),
-        Err(why) => return report::fail(args.json, Exit::Usage, &why),
-    };
+    let payloads = payloads.or_else(|| may_compress.then(|| Payloads::random(args.size)));
     let payloads = args.routing.topic_counts().map(Payloads::routed_events).or(payloads);
     if let Some(rows) = args.matrix {
         let events = payloads.unwrap_or_else(Payloads::events);
-        let congestion = args.link.link_congestion;
-        return finish(args.json, matrix::perform(args, rows, congestion, &events));
+        return matrix::perform(args, rows, args.link.link_congestion, &events);
     }
-    match args.peer() {
-        Ok(peer) => {
-            let ours =
-                Copier { who: CopierKind::Ours, column: ReportColumn::Ours, brokers: args.brokers };
-            let bench = Bench::prepare(args, payloads, configured);
-            finish(args.json, bench.and_then(|bench| perform(args, &bench, ours, peer)))
-        }
-        Err(why) => report::fail(args.json, Exit::Usage, &why),
-    }
+    let peer = args.peer().map_err(BenchError::Usage)?;
+    let ours = Copier { who: CopierKind::Ours, column: ReportColumn::Ours, brokers: args.brokers };
+    compare(args, &Bench::prepare(args, payloads, configured)?, ours, peer)
 }
 
-fn perform(
+fn compare(
     args: &RelayArgs,
     bench: &Bench,
     ours: Copier,
@@ -612,7 +602,7 @@ impl Bench {
     fn announce(&self, args: &RelayArgs, copiers: u64) -> Result<(), BenchError> {
         let Some(clusters) = self.clusters()? else { return Ok(()) };
         if self.duration.is_some() {
-            report::complain("with --duration, this writes as much as the servers take");
+            complain("with --duration, this writes as much as the servers take");
             return Ok(());
         }
         let shape = &self.setting.shape;

@@ -17,9 +17,8 @@ use super::{Bench, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, machine, name_of};
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::bench::{machine, name_of};
+use crate::ops::text::table;
 
 const WAIT: Duration = Duration::from_secs(300);
 /// Payload bytes of every message here.
@@ -77,12 +76,8 @@ pub enum Strain {
     Stall,
 }
 
-/// Runs the benchmark and prints its report.
-pub fn run(args: &StrainArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &StrainArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &StrainArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let usual = || setting(1, RECORD);
     let turns = |easy, strained| turns(args, easy, strained, &waiter);
@@ -227,6 +222,6 @@ fn text(args: &StrainArgs, figures: &StrainFigures) -> String {
         vec![figure.what.to_owned(), easy, figure.strained.shown(digits)]
     };
     let lines: Vec<Vec<String>> = figures.all.iter().map(line).collect();
-    let table = report::table(&[HEADING, "easy", "strained"], &lines);
+    let table = table(&[HEADING, "easy", "strained"], &lines);
     text_report(&format!("{table}kept: {:.3} {}", figures.kept, figures.of), args.runs as usize)
 }

@@ -15,10 +15,10 @@ use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, Spread, json_report, rounded, text_report};
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{flags, machine, progress};
-use crate::cli::report;
 use crate::config::{Config, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::{MAX_OPERATIONS, Txn, Write};
 use crate::coordination::{Key, View};
+use crate::ops::text::table;
 use crate::workers::etcd::EtcdClient;
 
 /// The topic whose rate is measured.
@@ -95,7 +95,7 @@ pub(crate) fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
         return Ok(json_report(report, runs, machine(settings)).to_string());
     }
     let lines = figures.map(|(_, head, digits, spread)| vec![head.into(), spread.shown(digits)]);
-    let table = report::table(&["", HEADING], &lines);
+    let table = table(&["", HEADING], &lines);
     Ok(text_report(&format!("{table}ratio of the rates: {ratio}"), runs))
 }
 

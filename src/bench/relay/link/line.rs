@@ -17,7 +17,7 @@ use super::Path;
 use super::downloads::is_download;
 use super::loss::{VNET_HEADER, surviving, wire_bytes};
 use super::netns::wait_readable;
-use crate::cli::report::complain;
+use crate::ops::text::complain;
 
 /// The bytes in flight in one direction beyond which packets are dropped: 3 GB/s at 160 ms.
 const CAPACITY: usize = 256 << 20;

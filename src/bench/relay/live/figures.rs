@@ -6,7 +6,7 @@ use super::server_cpu::{CpuUse, UnknownCpu};
 use crate::bench::figures::{HEADING, RunCount, Spread, json_report, or_dash, text_report};
 use crate::bench::relay::real::ClockSkew;
 use crate::bench::relay::unmeasured_lines;
-use crate::cli::report;
+use crate::ops::text::table;
 
 /// The percentiles of the lag that a report shows, each with its name.
 pub(super) const PERCENTILES: [(&str, u32); 4] =
@@ -175,7 +175,7 @@ impl LiveFigures {
             line("destination's clock ahead, ms", 1, LiveRun::skew_millis, &error),
         ];
         let lines: Vec<_> = lags.chain(others.into_iter().flatten()).collect();
-        let table = report::table(&[HEADING, "tidegate", "compared with"], &lines);
+        let table = table(&[HEADING, "tidegate", "compared with"], &lines);
         let text = text_report(&table, RunCount { count: self.runs.len(), has_link: true });
         format!("{text}\n{}", unmeasured_lines(&self.unmeasured()))
     }

@@ -35,8 +35,7 @@ use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::figures::percentile;
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, header, joined, machine, progress};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, header, joined, machine, progress};
 
 /// The number of messages in a send to the busy partition.
 const BUSY_RECORD: u32 = 100;
@@ -167,20 +166,10 @@ impl LiveArgs {
 }
 
 /// Runs the benchmark and prints its report.
-pub(crate) fn run(args: &LiveArgs) -> Exit {
-    match args.checked_payloads().and_then(|payloads| Ok((payloads, args.clusters.load()?))) {
-        Ok((payloads, configured)) => {
-            finish(args.json, perform(args, payloads, configured.as_ref()))
-        }
-        Err(why) => report::fail(args.json, Exit::Usage, &why),
-    }
-}
-
-fn perform(
-    args: &LiveArgs,
-    payloads: Payloads,
-    configured: Option<&ClusterPair>,
-) -> Result<String, BenchError> {
+pub(crate) fn perform(args: &LiveArgs) -> Result<String, BenchError> {
+    let payloads = args.checked_payloads().map_err(BenchError::Usage)?;
+    let configured = args.clusters.load().map_err(BenchError::Usage)?;
+    let configured = configured.as_ref();
     let path = args.link.path().filter(|_| !args.no_link && configured.is_none());
     let open = |path| EmulatedLink::open(path, args.link.link_congestion).map(Arc::new);
     let link = path.map(open).transpose()?;

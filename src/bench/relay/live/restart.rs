@@ -21,8 +21,8 @@ use crate::bench::relay::{
     Brokers, CopierKind, Destination, Overrides, Setting, Shape, Side, Upstream,
 };
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, machine, progress};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, machine, progress};
+use crate::ops::text::table;
 
 /// The messages that each partition has at the first start. A resume compares this many.
 const FIRST_MESSAGES: u32 = 16;
@@ -83,15 +83,11 @@ pub(crate) struct RestartArgs {
 }
 
 /// Runs the benchmark and prints its report.
-pub(crate) fn run(args: &RestartArgs) -> Exit {
+pub(crate) fn perform(args: &RestartArgs) -> Result<String, BenchError> {
     let partitions = args.topics.iter().max().map_or(0, |topics| topics * args.partitions);
     if partitions > MAX_PARTITIONS {
-        return report::fail(args.json, Exit::Usage, &too_many_partitions(partitions));
+        return Err(BenchError::Usage(too_many_partitions(partitions)));
     }
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &RestartArgs) -> Result<String, BenchError> {
     let path = args.link.path().expect("--link-round-trip has a default");
     let link = Arc::new(EmulatedLink::open(path, args.link.link_congestion)?);
     let waiter = ConditionWaiter::for_bench(WAIT)?;
@@ -117,7 +113,7 @@ fn perform(args: &RestartArgs) -> Result<String, BenchError> {
     }
     let runs = RunCount { count: args.runs as usize, has_link: true };
     if !args.json {
-        return Ok(text_report(&report::table(&[HEADING, "tidegate"], &lines), runs));
+        return Ok(text_report(&table(&[HEADING, "tidegate"], &lines), runs));
     }
     let machine = machine(json!({
         "partitions": args.partitions,

@@ -26,7 +26,7 @@ use crate::bench::error::BenchError;
 use crate::bench::figures::{RunCount, json_report};
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{header, machine};
-use crate::cli::report::complain;
+use crate::ops::text::complain;
 
 /// The value of `--matrix`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

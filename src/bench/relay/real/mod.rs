@@ -19,9 +19,9 @@ use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
 use crate::bench::progress;
 use crate::bench::wait::ConditionWaiter;
-use crate::cli::report;
 use crate::config::selection::BENCH_STREAM_PREFIX;
 use crate::config::{Config, ConfigErrors, SystemSecrets};
+use crate::ops::text::complain;
 use crate::secret::Secret;
 
 /// The names of clusters that come from no configuration file.
@@ -125,7 +125,7 @@ impl ClusterPair {
             self.down.key,
             megabytes(volume.held),
         );
-        if json { report::complain(&line) } else { progress(json, line) }
+        if json { complain(&line) } else { progress(json, line) }
     }
 
     /// The `max_bytes_per_second` of the file's mirror, as it is written.

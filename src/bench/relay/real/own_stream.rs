@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use super::{ClusterClient, ClusterPair};
 use crate::bench::error::BenchError;
-use crate::cli::report;
 use crate::config::{Durability, TopicDefaults};
 use crate::fanout::ensure::topic_options;
 use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::ops::text::complain;
 
 /// A server creates at most this many partitions in one request.
 const PARTITIONS_PER_REQUEST: u32 = 1_000;
@@ -155,7 +155,7 @@ impl Drop for OwnStream {
         let client = self.client.for_cleanup();
         if let Err(error) = client.run(async move |client| delete(client, stream).await) {
             HAS_LEFTOVER.store(true, Ordering::Relaxed);
-            report::complain(&format!(
+            complain(&format!(
                 "error: the stream {0} may remain on {1}: {error}; remove it there with `iggy \
                  stream delete {0}`",
                 self.name, client.key
