@@ -100,6 +100,7 @@ impl TableSelection {
         TableSelection { entries: None, exclusions: Vec::new() }
     }
 
+    /// The tables that these entries of the key `tables` cover.
     pub fn of(entries: Vec<TableName>) -> TableSelection {
         TableSelection { entries: Some(entries), exclusions: Vec::new() }
     }

@@ -4,9 +4,9 @@
 //! links* to the same node, so that their number does not multiply the distance.
 //!
 //! A follower refuses changes with code 58. The link then moves to the node that
-//! [`send_choice`](crate::iggy_client::cluster::send_choice) names, and repeats the change there. It also
-//! leaves a node at which a change times out. A node that is not configured must report the same
-//! nodes. Otherwise it belongs to another cluster, and requests would act on the wrong one.
+//! [`send_choice`](crate::iggy_client::cluster::send_choice) names, and repeats the change there.
+//! It also leaves a node at which a change times out. A node that is not configured must report the
+//! same nodes. Otherwise it belongs to another cluster, and requests would act on the wrong one.
 
 mod session;
 

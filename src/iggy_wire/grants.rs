@@ -136,7 +136,7 @@ impl Grants {
     }
 
     /// Sets the flag of `right` on a stream or on one of its topics, if that level has one.
-    pub fn grant(&mut self, right: Right, stream_id: u32, topic_id: Option<u32>) {
+    pub(crate) fn grant(&mut self, right: Right, stream_id: u32, topic_id: Option<u32>) {
         let streams = &mut self.permissions().streams;
         let stream = entry(streams, |it| it.stream_id == stream_id, no_stream(stream_id));
         let flag = match topic_id {
@@ -149,7 +149,11 @@ impl Grants {
     }
 
     /// Whether the flag that [`Grants::grant`] would set is set.
-    pub fn names(&self, right: Right, (stream_id, topic_id): (Option<u32>, Option<u32>)) -> bool {
+    pub(crate) fn names(
+        &self,
+        right: Right,
+        (stream_id, topic_id): (Option<u32>, Option<u32>),
+    ) -> bool {
         let stream = self.entries().iter().find(|it| Some(it.stream_id) == stream_id);
         stream.is_some_and(|stream| match topic_id {
             Some(id) => {
@@ -178,7 +182,12 @@ impl Grants {
     }
 
     /// Whether the user has `right` there. Without an id, only wider grants count.
-    pub fn allows(&self, right: Right, stream_id: Option<u32>, topic_id: Option<u32>) -> bool {
+    pub(crate) fn allows(
+        &self,
+        right: Right,
+        stream_id: Option<u32>,
+        topic_id: Option<u32>,
+    ) -> bool {
         let Some(WirePermissions { global, streams }) = &self.0 else { return false };
         let stream = streams.iter().find(|it| Some(it.stream_id) == stream_id);
         let topic = stream.and_then(|it| it.topics.iter().find(|it| Some(it.topic_id) == topic_id));

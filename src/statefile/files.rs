@@ -74,7 +74,7 @@ impl StateFiles {
 
     /// The content of the control file of `source`, in which the control thread saves start offsets
     /// and stops. It is empty if there is no such file.
-    pub fn control(&self, source: &str) -> ControlState {
+    pub(crate) fn control(&self, source: &str) -> ControlState {
         self.controls.get(source).cloned().unwrap_or_default()
     }
 
@@ -123,7 +123,7 @@ impl StateFiles {
 
     /// The newest entry of each replication slot in the files of `source`, with the progress of
     /// table snapshots from the same file.
-    pub fn newest_slots(&self, source: &str) -> Vec<RoutedState> {
+    pub(crate) fn newest_slots(&self, source: &str) -> Vec<RoutedState> {
         let files = self.usable().filter(|file| *file.source == *source);
         let entries = newest_slot_entries(files).into_iter().map(|(file, capture)| {
             let saved = file.snapshots.iter().find(|it| it.slot == capture.slot);
@@ -136,7 +136,7 @@ impl StateFiles {
 
     /// For each kind of source that encodes its own checkpoint, the newest entry in the files of
     /// `source`, with the file that holds it.
-    pub fn newest_opaque(&self, source: &str) -> Vec<(&StateFile, &OpaqueState)> {
+    pub(crate) fn newest_opaque(&self, source: &str) -> Vec<(&StateFile, &OpaqueState)> {
         let mut entries = newest(
             self.usable().filter(|file| *file.source == *source),
             |file| &file.opaque_entries,

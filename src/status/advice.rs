@@ -67,8 +67,8 @@ pub(crate) struct Advice {
     pub cause: String,
     /// The best comes first.
     pub remedies: Vec<String>,
-    /// Whether the source has written this advice for the case at hand. The released field
-    /// `detail` then ends with it.
+    /// Whether the source has written this advice for the case at hand. The field `detail` of
+    /// `/status` then ends with it.
     pub is_for_case: bool,
     clusters: Option<ClusterNames>,
 }

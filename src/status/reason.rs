@@ -26,7 +26,7 @@ pub struct Reason {
     /// The status that the code implies.
     pub status: Status,
     /// What an operator should do: a template for [`super::advice`].
-    pub advice: &'static Definition,
+    pub(crate) advice: &'static Definition,
 }
 
 reasons! {

@@ -1,7 +1,7 @@
 //! The advice of a finding: a list of remedies, each of which says what kind of change it is.
 //!
-//! Status ends each remedy with the reload or restart that its kind needs. The sentence in the
-//! released field `fix` is built from the list, and is never taken apart.
+//! Status ends each remedy with the reload or restart that its kind needs. The advice as one
+//! sentence is built from the list, and is never taken apart.
 
 use std::fmt;
 
@@ -92,12 +92,12 @@ impl Fix {
 
     /// The remedies as `tidegate check` shows them, without a reload or restart. A statement about
     /// a publication has no backticks there, because scripts pass it to psql.
-    pub fn for_check(&self) -> AdviceTemplate {
+    pub(crate) fn for_check(&self) -> AdviceTemplate {
         self.0.iter().map(|remedy| remedy.render("")).collect()
     }
 
     /// The problem of a running source. Without remedies of its own, it has those of the reason.
-    pub fn problem(&self, reason: Reason, detail: String) -> Problem {
+    pub(crate) fn problem(&self, reason: Reason, detail: String) -> Problem {
         let complete = |text: String, change: &Change| {
             let last_step = match (change, reason.status == Status::Error) {
                 _ if has_step(&text) => return text,

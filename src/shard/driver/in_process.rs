@@ -256,8 +256,8 @@ mod tests {
             let up = seen();
             assert!(matches!(&up[..], [ClientEvent::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
             let create = Request::CreateStream { stream: "s".into() };
-            conn.call(Ticket(1), create.clone().into(), 4096);
-            conn.call(Ticket(2), create.clone().into(), 4096);
+            conn.call(Ticket(1), create.clone(), 4096);
+            conn.call(Ticket(2), create.clone(), 4096);
             let replies = seen();
             let [ClientEvent::Replied { ticket: Ticket(1), result: Ok(Reply::Done), .. }, again] =
                 &replies[..]
@@ -268,7 +268,7 @@ mod tests {
             assert_eq!(format!("{again:?}"), format!("{refused:?}"));
             conn.drive(Client::close);
             conn.drive(Client::close);
-            conn.call(Ticket(3), create.into(), 4096);
+            conn.call(Ticket(3), create, 4096);
             let end = seen();
             let [
                 ClientEvent::ConnDown { cause: ConnFailure::Closed, .. },
@@ -296,7 +296,7 @@ mod tests {
     fn silence_and_replies_beyond_their_limit_end_the_connection() {
         opened(Mute(broker()), "iggy", |conn, seen| {
             assert!(matches!(&seen()[..], [ClientEvent::ConnUp { .. }]));
-            conn.call(Ticket(1), Request::Ping.into(), 4096);
+            conn.call(Ticket(1), Request::Ping, 4096);
             let end = seen();
             let [
                 ClientEvent::Replied { ticket: Ticket(1), result: Err(_), .. },
@@ -308,7 +308,7 @@ mod tests {
         });
         opened(broker(), "iggy", |conn, seen| {
             assert!(matches!(&seen()[..], [ClientEvent::ConnUp { .. }]));
-            conn.call(Ticket(1), Request::Ping.into(), 255);
+            conn.call(Ticket(1), Request::Ping, 255);
             let end = seen();
             let [
                 ClientEvent::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },

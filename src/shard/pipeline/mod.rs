@@ -74,6 +74,7 @@ pub struct PipelineConfig {
     /// The seed for the random part of retry delays. With the same seed and the same inputs, the
     /// pipeline produces the same outputs.
     pub seed: u64,
+    /// Whether the shard limits its bytes in flight, and how many shards share that limit.
     pub pacing: Pacing,
 }
 

@@ -88,7 +88,7 @@ impl SetupSettings {
     }
 
     /// The options for a capture without saved state.
-    pub fn of(plan: &CaptureSettings) -> SetupSettings {
+    pub(crate) fn of(plan: &CaptureSettings) -> SetupSettings {
         SetupSettings {
             tables: plan.tables.clone(),
             decoder: plan.decoder,
