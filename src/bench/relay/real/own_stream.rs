@@ -92,7 +92,9 @@ impl OwnStream {
             for created in (0..partitions).step_by(PARTITIONS_PER_REQUEST as usize).skip(1) {
                 let add = PARTITIONS_PER_REQUEST.min(partitions - created);
                 let stream = stream.clone();
-                client.ask(Request::CreatePartitions { stream, topic: topic.clone(), add }).await?;
+                client
+                    .call(&Request::CreatePartitions { stream, topic: topic.clone(), add })
+                    .await?;
             }
             Ok(())
         })
@@ -102,12 +104,12 @@ impl OwnStream {
     pub fn create_routed_topics(&self, topics: &[String]) -> Result<(), BenchError> {
         let partitions = ROUTED_TOPIC.partitions_count;
         self.for_each_topic(topics, partitions, async move |client, stream, topic| {
-            let known = match client.ask(Request::DescribeTopicOptions).await? {
+            let known = match client.call(&Request::DescribeTopicOptions).await? {
                 Reply::Options(known) => known,
                 _ => Vec::new(),
             };
             let catalogue = known.into_iter().map(|option| option.key).collect();
-            let (options, _) = topic_options(&ROUTED_TOPIC, &catalogue);
+            let (options, _) = topic_options(&ROUTED_TOPIC, None, &catalogue);
             create_once(client, Request::CreateTopic { stream, topic, partitions, options }).await
         })
     }
@@ -143,7 +145,7 @@ impl OwnStream {
     /// The messages in the topics whose names begin with `prefix`.
     pub fn count_messages(&self, prefix: &str) -> Result<u64, BenchError> {
         let request = Request::Topics { stream: self.name.clone() };
-        let reply = self.client.run(async move |client| client.ask(request).await)?;
+        let reply = self.client.run(async move |client| client.call(&request).await)?;
         let Reply::Topics(topics) = reply else { return Ok(0) };
         Ok(topics.iter().filter(|it| it.name.starts_with(prefix)).map(|it| it.messages_count).sum())
     }
@@ -166,7 +168,7 @@ impl Drop for OwnStream {
 
 fn require_unused(client: &ClusterClient, name: &str) -> Result<(), BenchError> {
     let lookup = Request::Stream { stream: name.into() };
-    match client.run(async move |client| Ok(client.ask(lookup).await))? {
+    match client.run(async move |client| Ok(client.call(&lookup).await))? {
         Ok(Reply::Stream(None)) => Ok(()),
         Err(error) if error.is_not_found() => Ok(()),
         Err(error) => Err(creation_failure(&error)),
@@ -179,7 +181,7 @@ fn require_unused(client: &ClusterClient, name: &str) -> Result<(), BenchError> 
 
 /// The name was unused, so "exists" answers the repetition of a request that has succeeded.
 async fn create_once(client: &AdminClient, request: Request) -> Result<(), AdminError> {
-    match client.ask(request).await {
+    match client.call(&request).await {
         Err(error)
             if error.refusal().is_some_and(|it| it.is_exists() || it.is_already_applied()) =>
         {

@@ -412,9 +412,8 @@ fn a_type_without_a_binary_form_ends_a_binary_connection() {
     let mut stream = Stream::new(binary, Position::default());
     assert!(stream.message(&wire::data(Lsn(9), &describe(23))).is_ok());
     let error = stream.message(&wire::data(Lsn(9), &describe(869))).unwrap_err();
-    assert!(
-        matches!(&error, StreamError::Relation(RelationError::NoBinaryForm { column, .. }) if column == "ip")
-    );
+    let StreamError::Relation(cause) = &error else { panic!("{error}") };
+    assert!(matches!(cause, RelationError::NoBinaryForm { column, .. } if column == "ip"));
     assert!(error.is_transient() && error.to_string().contains("public.t"), "{error}");
     stream.restart(Position::default(), HASH, false, Vec::new());
     assert!(stream.message(&wire::data(Lsn(9), &describe(869))).is_ok());
