@@ -13,6 +13,7 @@ use crate::admin::overview::DiskWait;
 use crate::admin::{STUCK_AFTER, StatusCache};
 use crate::control::StartError;
 use crate::state_dir::BlockingCalls;
+use crate::status::reason::DISK_HUNG;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,8 +41,7 @@ fn watch(calls: &Weak<BlockingCalls>, state_dir: &Arc<str>, cache: &StatusCache)
         if is_hung && !has_warned {
             tracing::warn!(
                 %state_dir,
-                advice = "repair that disk or network volume; a restart of the daemon does not \
-                          help",
+                advice = DISK_HUNG.advice.best_remedy(),
                 "the disk of state_dir has not answered for {} s",
                 waited.as_secs()
             );

@@ -43,6 +43,13 @@ pub(crate) struct Definition {
     pub remedies: &'static [(Audience, &'static str)],
 }
 
+impl Definition {
+    /// The first remedy, with its placeholders unfilled. It is empty if there is no remedy.
+    pub fn best_remedy(&self) -> &'static str {
+        self.remedies.first().map_or("", |(_, text)| *text)
+    }
+}
+
 /// The advice of a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConditionAdvice {

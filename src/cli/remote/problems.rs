@@ -55,9 +55,7 @@ pub(super) fn daemon_problems(report: &Report) -> impl Iterator<Item = ShownProb
             "the disk of {} has not answered for {} s, so the figures above are out of date",
             disk.state_dir, disk.seconds
         ),
-        remedies: vec![
-            "repair that disk or network volume; a restart of the daemon does not help".to_owned(),
-        ],
+        remedies: vec![reason::DISK_HUNG.advice.best_remedy().to_owned()],
         ..ShownProblem::default()
     });
     disk.chain(report.stuck_shards().map(|shard| ShownProblem {

@@ -190,7 +190,9 @@ impl Pipeline {
             let mut status = feed.reporter().report(now, &self.conns, &self.idle_topic_watches);
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
-                let stalled = source.stalled_save(now, feed.degraded_after());
+                let saving_since = source.commit_lane.saving_since();
+                let stalled =
+                    source::stalled_save_condition(saving_since, feed.degraded_after(), now);
                 // Any other condition says more, and a group or a cutover may act on it.
                 let may_replace = status.condition.status == Status::Running
                     || status.condition.reason == reason::STALLED.code;

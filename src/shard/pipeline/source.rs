@@ -215,17 +215,6 @@ impl ShardSource {
         self.bottleneck_diagnosis.handle_sample(sample)
     }
 
-    /// The condition of a mirror whose save has not finished within `degraded_after`. Its feeds may
-    /// still be copying, so nothing else would show that the disk hangs.
-    pub fn stalled_save(&self, now: Now, degraded_after: Duration) -> Option<Condition> {
-        let waited = now.mono.since(self.commit_lane.saving_since()?);
-        let since = now.wall.0.saturating_sub(u64::try_from(waited.as_micros()).ok()?);
-        (waited > degraded_after).then(|| Condition {
-            since,
-            ..condition(reason::STALLED, describe_stalled_save(waited), now)
-        })
-    }
-
     /// The condition that status shows for a feed whose own condition is `own`. If the state file
     /// cannot be written, that is shown instead.
     pub fn status_condition(&self, own: Condition, now: Now) -> Condition {
@@ -240,9 +229,20 @@ fn partition_key(entry: &FeedState) -> (TopicName, TopicName, u32) {
     (entry.upstream.clone(), entry.downstream.clone(), entry.partition)
 }
 
-pub(crate) fn describe_stalled_save(waited: Duration) -> String {
-    let seconds = waited.as_secs();
-    format!("waiting for state_dir, or in a group for etcd: a save has not finished in {seconds} s")
+/// The condition of a source whose running save has not finished within `degraded_after`. Its feeds
+/// may still be copying, so nothing else would show that the disk hangs.
+pub(crate) fn stalled_save_condition(
+    saving_since: Option<Millis>,
+    degraded_after: Duration,
+    now: Now,
+) -> Option<Condition> {
+    let waited = Some(now.mono.since(saving_since?)).filter(|waited| *waited > degraded_after)?;
+    let since = now.wall.0.saturating_sub(u64::try_from(waited.as_micros()).ok()?);
+    let detail = format!(
+        "waiting for state_dir, or in a group for etcd: a save has not finished in {} s",
+        waited.as_secs()
+    );
+    Some(Condition::new((reason::STALLED, detail), since))
 }
 
 /// The condition of a source whose state file cannot be written.

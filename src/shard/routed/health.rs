@@ -9,7 +9,7 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::{DeliveryObstacle, Producer};
 use crate::ingest::source::{Input, Oversized};
 use crate::net::error::ConnFailure;
-use crate::shard::pipeline::source::describe_stalled_save;
+use crate::shard::pipeline::source::stalled_save_condition;
 use crate::status::delivery::Reason as Refusal;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status};
@@ -40,11 +40,15 @@ impl RoutedHealth<'_> {
     /// The condition to show in status. It is the one that the feed `reported`, unless a save, a
     /// destination or the source has stalled since.
     pub fn current_condition(&self, reported: &Condition, now: Now) -> Condition {
+        if matches!(reported.status, Status::Starting | Status::Running)
+            && let Some(stalled) =
+                stalled_save_condition(self.barrier.saving_since(), self.plan.degraded_after, now)
+        {
+            return stalled;
+        }
         let stall = match reported.status {
-            Status::Starting => self.detect_save_stall(now.mono),
             Status::Running => self
-                .detect_save_stall(now.mono)
-                .or_else(|| self.detect_delivery_stall(now.mono))
+                .detect_delivery_stall(now.mono)
                 .or_else(|| self.detect_source_stall(now.mono))
                 .or_else(|| {
                     Some((self.destination_down_since?, reason::CONNECTING, String::new()))
@@ -66,12 +70,6 @@ impl RoutedHealth<'_> {
     /// The time from `since` to `now`, if it exceeds `degraded_after`.
     fn elapsed_if_degraded(&self, since: Millis, now: Millis) -> Option<Duration> {
         Some(now.since(since)).filter(|waited| *waited > self.plan.degraded_after)
-    }
-
-    fn detect_save_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
-        let since = self.barrier.saving_since()?;
-        let detail = describe_stalled_save(self.elapsed_if_degraded(since, now)?);
-        Some((since, reason::STALLED, detail))
     }
 
     fn detect_delivery_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
