@@ -45,7 +45,6 @@ use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::idling::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::state_dir;
-use crate::state_dir::write_control;
 use crate::statefile::StateFile;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
@@ -547,7 +546,7 @@ impl MirrorTask {
         }
         let Some(state) = machine.records().unsaved() else { return };
         let mut problem = self.save_problem.borrow_mut();
-        match write_control(&control.state_dir.access(), &self.plan.key, state) {
+        match state_dir::write_control(&control.state_dir.access(), &self.plan.key, state) {
             Ok(()) => {
                 machine.records().handle_saved();
                 *problem = None;
