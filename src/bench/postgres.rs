@@ -77,9 +77,7 @@ pub struct Owner {
 impl Owner {
     /// `None` for a process that may run the server itself.
     pub fn needed() -> io::Result<Option<Owner>> {
-        let status = fs::read_to_string("/proc/self/status")?;
-        let uids = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap_or_default();
-        if uids.split_whitespace().nth(1) != Some("0") {
+        if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }
         let passwd = fs::read_to_string("/etc/passwd")?;
@@ -227,11 +225,6 @@ impl Cluster {
     /// The superuser's password.
     pub fn password(&self) -> &str {
         &self.password
-    }
-
-    /// A directory that is removed with the cluster. Only its owner can read `state`.
-    pub fn dir(&self) -> &Scratch {
-        &self.dir
     }
 
     /// A client program of this installation, with the password in its environment.

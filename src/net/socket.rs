@@ -7,12 +7,14 @@
 //! A unix socket is wrapped in monoio's `TcpStream` too, which only sends and receives on it.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use monoio::net::TcpStream;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{SendFlags, connect_unspec, send};
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 
 /// The address of a server.
@@ -82,9 +84,10 @@ pub fn with_socket<T>(fd: RawFd, call: impl FnOnce(&Socket) -> T) -> T {
 
 /// Whether the peer has closed or reset the connection, even if its last bytes are still unread.
 pub fn has_ended(fd: RawFd) -> bool {
-    let mut question = libc::pollfd { fd, events: libc::POLLRDHUP, revents: 0 };
-    // SAFETY: the kernel reads and writes one `pollfd`, which lives through the call.
-    unsafe { libc::poll(&raw mut question, 1, 0) > 0 }
+    with_socket(fd, |socket| {
+        let mut watched = [PollFd::new(socket, PollFlags::RDHUP)];
+        poll(&mut watched, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    })
 }
 
 /// Whether bytes that were written still wait for their first transmission.
@@ -99,17 +102,8 @@ pub fn has_unsent_bytes(fd: RawFd) -> bool {
 pub fn abort(fd: RawFd) {
     // Connecting to `AF_UNSPEC` sends RST and drops the send queue. If the kernel refuses that,
     // shutdown still ends every wait, and the close resets the connection.
-    //
-    // SAFETY: all-zero is a valid `sockaddr`.
-    let mut nowhere: libc::sockaddr = unsafe { std::mem::zeroed() };
-    nowhere.sa_family = libc::AF_UNSPEC as libc::sa_family_t;
-    let len = size_of::<libc::sockaddr>() as libc::socklen_t;
-    // SAFETY: `nowhere` lives through the call, `len` is its size, and neither call does more
-    // than change the state of a socket this process owns.
-    unsafe {
-        libc::connect(fd, &raw const nowhere, len);
-        libc::shutdown(fd, libc::SHUT_RDWR);
-    }
+    _ = with_socket(fd, |socket| connect_unspec(socket));
+    hang_up(fd);
 }
 
 /// Closes the descriptor now; dropping the stream would leave that to the ring.
@@ -121,13 +115,10 @@ pub fn close(stream: TcpStream) {
 
 /// Shuts down both directions after the bytes already written. An operation in flight ends.
 pub fn hang_up(fd: RawFd) {
-    // SAFETY: no pointers; the caller owns the descriptor.
-    unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
+    _ = with_socket(fd, |socket| socket.shutdown(Shutdown::Both));
 }
 
 /// Writes as much as fits without waiting: for a final message, when no other write is in flight.
 pub fn send_now(fd: RawFd, bytes: &[u8]) {
-    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-    // SAFETY: `bytes` is valid for its length through the call; the caller owns the descriptor.
-    unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), flags) };
+    _ = with_socket(fd, |socket| send(socket, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL));
 }

@@ -6,6 +6,8 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+
 /// A child's exit status and resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ended {
@@ -27,10 +29,7 @@ pub fn die_with_parent(command: &mut Command) {
 pub(crate) fn signal_when_parent_ends(command: &mut Command, signal: i32) {
     let parent = std::process::id();
     let bind = move || {
-        // SAFETY: this option takes one integer and touches no memory.
-        if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        set_parent_process_death_signal(Some(named_signal(signal)?))?;
         // The parent may have died before the line above.
         if std::os::unix::process::parent_id() != parent {
             return Err(io::Error::from_raw_os_error(libc::ESRCH));
@@ -44,12 +43,12 @@ pub(crate) fn signal_when_parent_ends(command: &mut Command, signal: i32) {
 
 /// Sends a signal. The child must not have been reaped, or its pid may belong to another process.
 pub fn send_signal(pid: u32, signal: i32) -> io::Result<()> {
-    let pid = libc::pid_t::try_from(pid).map_err(io::Error::other)?;
-    // SAFETY: no pointers.
-    match unsafe { libc::kill(pid, signal) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(kill_process(pid, named_signal(signal)?)?)
+}
+
+fn named_signal(number: i32) -> io::Result<Signal> {
+    Signal::from_named_raw(number).ok_or(io::ErrorKind::InvalidInput.into())
 }
 
 /// Reaps a child that has ended; `None` while it runs.

@@ -6,6 +6,10 @@
 
 use std::io;
 
+use rustix::process::{
+    DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpable_behavior, setrlimit,
+};
+
 /// mimalloc's `purge_delay`, by its number in the C library.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The milliseconds after which the heap's free memory is returned to the kernel, unless large
@@ -17,32 +21,21 @@ const KEEP_FREE_MS: libc::c_long = 10_000;
 /// clusters.
 pub const MIN_OPEN_FILES: u64 = 128;
 
-/// Why the open file limit is insufficient.
+/// Even the hard limit of open files is too low.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenFilesError {
-    /// Even the hard limit is too low.
-    #[error(
-        "at most {limit} open files are allowed (RLIMIT_NOFILE), expected {MIN_OPEN_FILES} or \
-         more; raise the hard limit: ulimit -Hn, LimitNOFILE= of the service, --ulimit nofile= of \
-         the container"
-    )]
-    TooFew {
-        /// The effective limit.
-        limit: u64,
-    },
-    /// The limit could not be read.
-    #[error("the limit of open files (RLIMIT_NOFILE) cannot be read: {0}")]
-    Unknown(#[from] io::Error),
+#[error(
+    "at most {limit} open files are allowed (RLIMIT_NOFILE), expected {MIN_OPEN_FILES} or more; \
+     raise the hard limit: ulimit -Hn, LimitNOFILE= of the service, --ulimit nofile= of the \
+     container"
+)]
+pub struct OpenFilesError {
+    limit: u64,
 }
 
 /// Keeps this process's memory, which holds passwords and rows, out of core dumps under any system
 /// setting. Afterwards only root can trace the process.
 pub fn refuse_core_dumps() -> io::Result<()> {
-    // SAFETY: this option takes one integer and touches no memory of ours.
-    match unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
 /// Makes the allocator keep free memory for `KEEP_FREE_MS`, so that later reads reuse it.
@@ -54,28 +47,20 @@ pub fn keep_free_memory() {
 /// Disables transparent huge pages. A capture reuses a few megabytes, and huge pages would triple
 /// that. A refusal by the kernel is ignored.
 pub fn forgo_huge_pages() {
-    let yes: libc::c_ulong = 1;
-    let unused: libc::c_ulong = 0;
-    // SAFETY: this option takes four integers and touches no memory of ours.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
+    _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Raises the soft limit of this process to the hard limit, and returns the effective limit.
 pub fn raise_open_files() -> Result<u64, OpenFilesError> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel writes one `rlimit` to the address of a live, exclusive one.
-    if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return Err(io::Error::last_os_error().into());
-    }
-    let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-    // SAFETY: the kernel reads one `rlimit` from the address of a live one.
-    let allowed = match unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } {
-        0 => raised.rlim_cur,
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let allowed = match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        Ok(()) => maximum,
         // A security module may refuse; the limit is then as it was.
-        _ => limit.rlim_cur,
+        Err(_) => current,
     };
+    let allowed = allowed.unwrap_or(u64::MAX);
     if allowed < MIN_OPEN_FILES {
-        return Err(OpenFilesError::TooFew { limit: allowed });
+        return Err(OpenFilesError { limit: allowed });
     }
     Ok(allowed)
 }

@@ -5,7 +5,8 @@
 //! refused, because two pinned shards on one CPU would each run at half speed. Under a CPU quota
 //! the shards may not be pinned at all; `control::machine` has that rule.
 //!
-//! This file makes the two system calls. The choice of CPUs is a pure function.
+//! This file makes the two system calls through libc, because rustix's mask ends at 1024 CPUs. The
+//! choice of CPUs is a pure function.
 
 use std::io;
 
@@ -65,9 +66,15 @@ pub fn allowed_cpus() -> Result<Vec<u16>, PinError> {
 
 /// Keeps the calling thread on `cpu`.
 pub fn pin(cpu: u16) -> io::Result<()> {
-    let mut mask = vec![0_u64; usize::from(cpu) / 64 + 1];
-    if let Some(word) = mask.last_mut() {
-        *word = 1 << (cpu % 64);
+    restrict_to(&[cpu])
+}
+
+/// Keeps the calling thread on `cpus`, which must not be empty.
+pub(crate) fn restrict_to(cpus: &[u16]) -> io::Result<()> {
+    let highest = cpus.iter().copied().max().unwrap_or(0);
+    let mut mask = vec![0_u64; usize::from(highest / 64) + 1];
+    for cpu in cpus {
+        mask[usize::from(cpu / 64)] |= 1_u64 << (cpu % 64);
     }
     // SAFETY: as above; the kernel only reads `mask`.
     let rc =

@@ -9,14 +9,14 @@ mod native;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
 use libloading::Library;
 
-use crate::os::pin::allowed_cpus;
+use crate::os::pin::{allowed_cpus, restrict_to};
 use crate::plugin_abi::Request;
 
 /// The child's first frame: the result of `tidegate_source_abi_version`, which Iggy's plug-ins do
@@ -47,16 +47,12 @@ pub(crate) fn detach(pinned: &[u16]) -> io::Result<UnixStream> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Fails unless the daemon has started this process.
     socket.local_addr()?;
-    let null = File::open("/dev/null")?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     // SAFETY: no pointers. A terminal and systemd signal the whole group, but the daemon still
     // needs this process for its last commit.
-    let replaced = unsafe {
+    unsafe {
         libc::signal(libc::SIGINT, libc::SIG_IGN);
         libc::signal(libc::SIGTERM, libc::SIG_IGN);
-        libc::dup2(null.as_raw_fd(), 0)
-    };
-    if replaced < 0 {
-        return Err(io::Error::last_os_error());
     }
     avoid(pinned)?;
     Ok(socket)
@@ -66,14 +62,7 @@ pub(crate) fn detach(pinned: &[u16]) -> io::Result<UnixStream> {
 fn avoid(pinned: &[u16]) -> io::Result<()> {
     let mut free = allowed_cpus().map_err(|error| io::Error::other(error.to_string()))?;
     free.retain(|cpu| !pinned.contains(cpu));
-    let Some(highest) = free.iter().max() else { return Ok(()) };
-    let mut mask = vec![0_u64; usize::from(highest / 64) + 1];
-    free.iter().for_each(|cpu| mask[usize::from(cpu / 64)] |= 1_u64 << (cpu % 64));
-    // SAFETY: the kernel reads as many bytes as the mask has.
-    match unsafe { libc::sched_setaffinity(0, size_of_val(&mask[..]), mask.as_ptr().cast()) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    if free.is_empty() { Ok(()) } else { restrict_to(&free) }
 }
 
 /// Serves the daemon until it closes the socket.

@@ -32,6 +32,7 @@ use std::{fs, io};
 use monoio::buf::IoBuf;
 use monoio::fs::{File, OpenOptions};
 use rkyv::util::AlignedVec;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 pub(crate) use self::blocking::{BlockingCalls, DirAccess};
 pub(crate) use self::durable::{
@@ -212,10 +213,9 @@ pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
 
 /// Whether `output` is a pipe, a socket or a terminal whose other end has been closed.
 pub(crate) fn has_lost_its_reader(output: BorrowedFd<'_>) -> bool {
-    let mut watched = libc::pollfd { fd: output.as_raw_fd(), events: 0, revents: 0 };
-    // SAFETY: the pointer refers to one `pollfd`, which outlives the call.
-    let ready = unsafe { libc::poll(&raw mut watched, 1, 0) };
-    ready > 0 && watched.revents & (libc::POLLERR | libc::POLLHUP) != 0
+    let mut watched = [PollFd::new(&output, PollFlags::empty())];
+    poll(&mut watched, Some(&Timespec::default())).is_ok()
+        && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {

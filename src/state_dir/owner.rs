@@ -18,8 +18,7 @@ pub(super) struct DirOwner {
 impl DirOwner {
     /// `None` if new files need no other owner.
     pub fn of(dir: &Path) -> Option<DirOwner> {
-        // SAFETY: `geteuid` takes no arguments and cannot fail.
-        if unsafe { libc::geteuid() } != 0 {
+        if !rustix::process::geteuid().is_root() {
             return None;
         }
         let dir = fs::metadata(dir).ok().filter(|dir| dir.uid() != 0)?;

@@ -2,14 +2,13 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::os::fd::{BorrowedFd, RawFd};
+use std::os::fd::RawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 
-use socket2::SockRef;
-
-use crate::net::socket::Target;
+use crate::net::socket::{Target, with_socket};
+use crate::net::tcp::round_trip;
 
 /// The socket of a server that listens in `directory`, named as libpq names it. A leading `@`
 /// stands for the abstract namespace.
@@ -32,32 +31,10 @@ const NEAR_BUFFER: usize = 128 * 1024;
 /// sends one packet per row, but when the window is full its kernel merges many rows into one
 /// packet, which is cheaper for both sides. Distant servers need the kernel's automatic window.
 pub fn bound_window(fd: RawFd) -> io::Result<()> {
-    if round_trip(fd)?.is_some_and(|time| time < NEAR) {
-        // SAFETY: the caller owns the descriptor, which outlives the borrow.
-        let fd = unsafe { BorrowedFd::borrow_raw(fd) };
-        SockRef::from(&fd).set_recv_buffer_size(NEAR_BUFFER)?;
+    if round_trip(fd).is_some_and(|time| time.smoothed < NEAR) {
+        with_socket(fd, |socket| socket.set_recv_buffer_size(NEAR_BUFFER))?;
     }
     Ok(())
-}
-
-/// The kernel's estimate of a TCP connection's round trip; `None` for other sockets.
-fn round_trip(fd: RawFd) -> io::Result<Option<Duration>> {
-    // SAFETY: all-zero is a valid `tcp_info`, which consists of numbers.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: `info` and `size` live through the call, and the kernel writes at most `size` bytes.
-    let code = unsafe {
-        let place = (&raw mut info).cast();
-        libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut size)
-    };
-    if code == 0 {
-        return Ok(Some(Duration::from_micros(info.tcpi_rtt.into())));
-    }
-    let error = io::Error::last_os_error();
-    match error.raw_os_error() {
-        Some(libc::EOPNOTSUPP | libc::ENOPROTOOPT) => Ok(None),
-        _ => Err(error),
-    }
 }
 
 #[cfg(test)]
@@ -102,9 +79,7 @@ mod tests {
         on_both_drivers(async || {
             let stream = connect(&Target::Tcp(address), false).unwrap();
             socket::finish_connect(&stream).await.unwrap();
-            // SAFETY: `stream` owns the descriptor and outlives the borrow.
-            let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-            let socket = SockRef::from(&fd);
+            let socket = with_socket(stream.as_raw_fd(), |it| it.try_clone()).unwrap();
             assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
             assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(11));
             assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(7));
@@ -121,22 +96,18 @@ mod tests {
             let stream = connect(&Target::Tcp(address), false).unwrap();
             let fd = stream.as_raw_fd();
             socket::finish_connect(&stream).await.unwrap();
-            assert!(round_trip(fd).unwrap().is_some_and(|time| time > Duration::ZERO));
+            assert!(round_trip(fd).is_some_and(|time| time.smoothed > Duration::ZERO));
             bound_window(fd).unwrap();
-            // SAFETY: `stream` owns the descriptor and outlives the borrow.
-            let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-            assert_eq!(SockRef::from(&fd).recv_buffer_size().unwrap(), 2 * NEAR_BUFFER);
+            assert_eq!(with_socket(fd, |it| it.recv_buffer_size()).unwrap(), 2 * NEAR_BUFFER);
         });
         on_both_drivers(async || {
             let stream = connect(&Target::Tcp(address), true).unwrap();
             let fd = stream.as_raw_fd();
             socket::finish_connect(&stream).await.unwrap();
-            // SAFETY: `stream` owns the descriptor and outlives the borrow.
-            let fd = unsafe { BorrowedFd::borrow_raw(fd) };
-            assert_eq!(SockRef::from(&fd).recv_buffer_size().unwrap(), 2 * HOST_BUFFER);
+            assert_eq!(with_socket(fd, |it| it.recv_buffer_size()).unwrap(), 2 * HOST_BUFFER);
         });
         let (unix, _) = std::os::unix::net::UnixStream::pair().unwrap();
-        assert_eq!(round_trip(unix.as_raw_fd()).unwrap(), None);
+        assert!(round_trip(unix.as_raw_fd()).is_none());
     }
 
     #[test]

@@ -5,6 +5,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
+
 use super::arena::{Arena, HUGE_PAGE, Pages};
 use super::heap_bytes;
 
@@ -24,19 +26,16 @@ impl Region {
     /// Reserves address space, which takes no memory until it is written.
     pub fn reserve(limit: usize) -> io::Result<Region> {
         let size = limit.saturating_mul(2).saturating_add(EXTRA_SPACE) / HUGE_PAGE * HUGE_PAGE;
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: a new anonymous mapping touches no memory of ours, and the advice changes no
         // byte. A kernel without huge pages refuses it, which does no harm.
-        let (start, page) = unsafe {
-            let start = libc::mmap(std::ptr::null_mut(), size, access, flags, -1, 0);
-            if start == libc::MAP_FAILED {
-                return Err(io::Error::last_os_error());
-            }
-            libc::madvise(start, size, libc::MADV_HUGEPAGE);
-            (start.expose_provenance(), libc::sysconf(libc::_SC_PAGESIZE))
+        let start = unsafe {
+            let start = mmap_anonymous(std::ptr::null_mut(), size, access, flags)?;
+            _ = madvise(start, size, Advice::LinuxHugepage);
+            start.expose_provenance()
         };
-        let page = usize::try_from(page).map_err(io::Error::other)?;
+        let page = rustix::param::page_size();
         let addresses = start..start + size;
         Ok(Region { arena: Mutex::new(Arena::new(addresses.clone())), addresses, page, limit })
     }
@@ -139,5 +138,5 @@ impl Region {
 fn discard(pages: Range<usize>) {
     let start = std::ptr::with_exposed_provenance_mut(pages.start);
     // SAFETY: these are whole pages of the region that are in no block, and the lock keeps it so.
-    unsafe { libc::madvise(start, pages.len(), libc::MADV_DONTNEED) };
+    _ = unsafe { madvise(start, pages.len(), Advice::LinuxDontNeed) };
 }

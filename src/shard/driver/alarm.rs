@@ -5,14 +5,19 @@
 //! uses a kernel timer. Both drivers wait for it like for a socket.
 
 use std::cell::Cell;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::rc::Rc;
 use std::time::Duration;
-use std::{io, ptr};
 
 use monoio::net::UnixStream;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
 
+use crate::net::socket::with_socket;
 use crate::os::clock::Clock;
 use crate::os::queue::EventQueue;
 use crate::shard::event::Input;
@@ -66,33 +71,20 @@ impl Alarm {
 }
 
 fn create() -> io::Result<OwnedFd> {
-    let flags = libc::TFD_NONBLOCK | libc::TFD_CLOEXEC;
-    // SAFETY: the call takes two integers and returns a new descriptor or -1.
-    match unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, flags) } {
-        -1 => Err(io::Error::last_os_error()),
-        // SAFETY: the descriptor is open and has no other owner.
-        fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
-    }
+    Ok(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?)
 }
 
 /// Arms the timer to expire once after `wait`. The kernel treats zero as never.
 fn arm(fd: RawFd, wait: Duration) {
     let wait = wait.max(Duration::from_nanos(1));
-    let value = libc::timespec {
-        tv_sec: libc::time_t::try_from(wait.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: libc::c_long::from(wait.subsec_nanos() as i32),
-    };
-    let never = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    let spec = libc::itimerspec { it_interval: never, it_value: value };
-    // SAFETY: the kernel reads one `itimerspec` from the address of a live one and writes nothing.
-    unsafe { libc::timerfd_settime(fd, 0, &raw const spec, ptr::null_mut()) };
+    let it_value = Timespec::try_from(wait).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
+    let once = Itimerspec { it_interval: Timespec::default(), it_value };
+    _ = with_socket(fd, |timer| timerfd_settime(timer, TimerfdTimerFlags::empty(), &once));
 }
 
 /// Consumes the expiry, so that the next wait blocks.
 fn quieten(fd: RawFd) {
-    let mut rings = 0_u64;
-    // SAFETY: the kernel writes at most eight bytes to the address of a live `u64`.
-    unsafe { libc::read(fd, (&raw mut rings).cast(), size_of::<u64>()) };
+    _ = with_socket(fd, |timer| rustix::io::read(timer, &mut [0_u8; 8]));
 }
 
 #[cfg(test)]

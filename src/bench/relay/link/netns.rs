@@ -2,15 +2,20 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The bits of `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`.
-const CAPABILITIES: u64 = 1 << 12 | 1 << 21;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{getegid, geteuid};
+use rustix::thread::{
+    CapabilitySet, LinkNameSpaceType, UnshareFlags, capabilities, move_into_link_name_space,
+    unshare_unsafe,
+};
 
 /// A network namespace without a name. The kernel removes it with its last user.
 #[derive(Clone, Debug)]
@@ -24,7 +29,7 @@ impl Namespace {
             enter_user_namespace()?;
         }
         on_new_thread(|| {
-            unshare(libc::CLONE_NEWNET)?;
+            unshare(UnshareFlags::NEWNET)?;
             File::open("/proc/thread-self/ns/net").map(|file| Namespace(Arc::new(file)))
         })
     }
@@ -42,8 +47,7 @@ impl Namespace {
     }
 
     fn enter(&self) -> io::Result<()> {
-        // SAFETY: no pointers.
-        checked(unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) })
+        Ok(move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 }
 
@@ -68,38 +72,31 @@ pub(crate) fn create_tun(name: &str) -> io::Result<File> {
 
 /// Waits until one of the files is readable, a signal arrives, or `limit` has passed.
 pub(crate) fn wait_readable(files: &[File; 2], limit: Duration) -> io::Result<()> {
-    let watch =
-        |file: &File| libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let mut watched = files.each_ref().map(watch);
-    let limit = libc::timespec { tv_sec: limit.as_secs() as _, tv_nsec: limit.subsec_nanos() as _ };
-    // SAFETY: `watched` has two entries, both locals outlive the call, and the mask may be null.
-    let code = unsafe { libc::ppoll(watched.as_mut_ptr(), 2, &raw const limit, std::ptr::null()) };
-    match checked(code) {
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
-        other => other,
+    let mut watched = files.each_ref().map(|file| PollFd::new(file, PollFlags::IN));
+    let limit = Timespec::try_from(limit).map_err(io::Error::other)?;
+    match poll(&mut watched, Some(&limit)) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
 fn is_privileged() -> io::Result<bool> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    Ok(mask.is_some_and(|mask| mask & CAPABILITIES == CAPABILITIES))
+    let needed = CapabilitySet::NET_ADMIN | CapabilitySet::SYS_ADMIN;
+    Ok(capabilities(None)?.effective.contains(needed))
 }
 
 /// Maps the user to root, so that child processes keep the capabilities.
 fn enter_user_namespace() -> io::Result<()> {
-    // SAFETY: both calls take nothing and cannot fail.
-    let (user, group) = unsafe { (libc::geteuid(), libc::getegid()) };
-    unshare(libc::CLONE_NEWUSER)?;
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    unshare(UnshareFlags::NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))
 }
 
-fn unshare(flags: i32) -> io::Result<()> {
+fn unshare(flags: UnshareFlags) -> io::Result<()> {
     // SAFETY: no pointers, and the flags in use leave descriptors and memory shared.
-    checked(unsafe { libc::unshare(flags) })
+    Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
 fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
