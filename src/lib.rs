@@ -100,6 +100,7 @@ mod sim;
 #[path = "../tests/support/skip.rs"]
 mod skip;
 pub mod statefile;
+mod text_file;
 pub mod time;
 mod tls_errors;
 mod workers;

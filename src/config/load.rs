@@ -3,12 +3,9 @@
 //! `direction` and `service`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-
-use zeroize::Zeroizing;
 
 use super::admin::{AdminAccess, read_access};
 use super::describe::{self, ConfigNode};
@@ -20,6 +17,7 @@ use super::reader::Document;
 use super::secret::{SecretError, Secrets};
 use super::service::Service;
 use crate::secret::Secret;
+use crate::text_file::{self, TextFileError};
 
 /// References resolved from this process's environment and files.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,10 +122,12 @@ impl Secrets for SystemSecrets {
     }
 
     fn file(&self, path: &str) -> Result<String, SecretError> {
-        let bytes = read_bounded(Path::new(path), SECRET_LIMIT)
-            .map_err(|error| SecretError::Unreadable(error.to_string()))?
-            .ok_or(SecretError::TooLarge { limit: SECRET_LIMIT })?;
-        str::from_utf8(&bytes).map(str::to_owned).map_err(|_| SecretError::NotText)
+        match text_file::read(Path::new(path), SECRET_LIMIT) {
+            Ok(text) => Ok(text.expose().to_owned()),
+            Err(TextFileError::Unreadable(why)) => Err(SecretError::Unreadable(why.to_string())),
+            Err(TextFileError::TooLarge { limit }) => Err(SecretError::TooLarge { limit }),
+            Err(TextFileError::Malformed { .. }) => Err(SecretError::NotText),
+        }
     }
 
     fn private_file(&self, path: &str) -> Result<String, SecretError> {
@@ -153,23 +153,19 @@ const CONFIG_LIMIT: u64 = 4 << 20;
 
 /// The text of a file. It is a `Secret`, because the file may contain passwords.
 pub(crate) fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
-    let bytes = match read_bounded(path, CONFIG_LIMIT) {
-        Ok(Some(bytes)) => bytes,
-        Ok(None) => {
-            let seen = format!("the file is larger than {CONFIG_LIMIT} bytes");
-            return Err(whole_file(path, None, seen, "name the configuration file"));
-        }
-        Err(error) => {
-            let seen = format!("the file cannot be read: {error}");
-            let advice = "check the path after --config and the file's permissions";
-            return Err(whole_file(path, None, seen, advice));
-        }
-    };
-    str::from_utf8(&bytes).map(Secret::from).map_err(|error| {
-        let valid = error.valid_up_to();
-        let text = String::from_utf8_lossy(&bytes[..valid]);
-        let seen = "bytes that are not UTF-8".to_owned();
-        whole_file(path, Some(Position::of(&text, valid)), seen, "save the file as UTF-8")
+    text_file::read(path, CONFIG_LIMIT).map_err(|error| {
+        let advice = match &error {
+            TextFileError::Unreadable(_) => {
+                "check the path after --config and the file's permissions"
+            }
+            TextFileError::TooLarge { .. } => "name the configuration file",
+            TextFileError::Malformed { before } => {
+                let at = Position::of(before.expose(), before.expose().len());
+                let seen = "bytes that are not UTF-8".to_owned();
+                return whole_file(path, Some(at), seen, "save the file as UTF-8");
+            }
+        };
+        whole_file(path, None, format!("the file {error}"), advice)
     })
 }
 
@@ -184,11 +180,17 @@ fn whole_file(path: &Path, at: Option<Position>, seen: String, advice: &str) -> 
     }])
 }
 
-/// Reads a file; `None` if it is longer than `limit`.
-pub(super) fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-    // Allocate the limit up front: growing would leave an unwiped copy, and a pipe has no known
-    // length.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(2 + limit as usize));
-    File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
-    Ok(if bytes.len() as u64 > limit { None } else { Some(bytes) })
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::secret::expand;
+    use crate::text_file::tests::saved_by_every_editor;
+
+    #[test]
+    fn a_secret_has_the_same_value_whichever_editor_saved_it() {
+        for file in saved_by_every_editor("hook-sécret\n") {
+            let reference = format!("${{file:{}}}", file.path().display());
+            assert_eq!(expand(&reference, &SystemSecrets), Ok(Some("hook-sécret".to_owned())));
+        }
+    }
 }

@@ -12,7 +12,7 @@ use crate::secret::Secret;
 pub trait Secrets {
     /// Value of an environment variable.
     fn env(&self, name: &str) -> Result<String, SecretError>;
-    /// Content of a file, as it is.
+    /// The text of a file, without its byte order mark.
     fn file(&self, path: &str) -> Result<String, SecretError>;
     /// The content of a file that only its owner may read. An implementation without permissions
     /// accepts any file.

@@ -165,7 +165,8 @@ pub(crate) fn read_trust_as(
         Authorities::System => return trust(Check::ChainAndName, Roots::Host),
         Authorities::File(path) if path.as_os_str() == name => read_named(&path, name)?,
         Authorities::File(path) => read_named(&path, &format!("the path in {name}"))?,
-        Authorities::Pem(text) => text.into_bytes(),
+        // A variable that was filled from a file may begin with the file's byte order mark.
+        Authorities::Pem(text) => text.trim_start_matches('\u{feff}').into(),
     };
     let name = if name.contains("-----BEGIN ") { "ca_file" } else { name };
     trust(Check::ChainAndName, Roots::Pem(&pem, name))

@@ -2,13 +2,10 @@
 //! requests. The source in `ingest::poller` makes all decisions.
 
 use std::io::{self, Read};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use ureq::Agent;
 
 use super::Port;
@@ -16,13 +13,13 @@ use crate::config::{AuthorizationHeader, PollerPlan};
 use crate::http_client;
 use crate::ingest::poller::io::{Answer, Query};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::net::tls;
 use crate::shard::message::WorkerHandle;
 
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 /// The bytes that are read of a refusal.
 const MAX_REFUSAL_BYTES: u64 = 4 << 10;
-const MAX_CA_FILE_BYTES: u64 = 4 << 20;
 
 /// Starts the thread. It ends after the handle is dropped, and nothing waits for its last request.
 pub(super) fn start(plan: Arc<PollerPlan>, port: Port) -> io::Result<WorkerHandle> {
@@ -86,7 +83,8 @@ impl PollerClient {
         let Some(path) = &self.plan.ca_file else {
             return Ok(http_client::config(*timeout, url.starts_with("https:")).into());
         };
-        let roots = read_roots(path).map_err(|error| format!("ca_file cannot be used: {error}"))?;
+        let pem = tls::read_named(path, "ca_file").map_err(|error| error.why)?;
+        let roots = tls::certificates_in(&pem, "ca_file").map_err(|error| error.why)?;
         Ok(http_client::config_with_roots(*timeout, &roots).into())
     }
 
@@ -118,12 +116,4 @@ impl PollerClient {
         let secrets = self.authorization.iter().flat_map(|it| [&it.credentials, &it.secret]);
         secrets.fold(text, |text, secret| text.replace(secret.expose(), "***"))
     }
-}
-
-fn read_roots(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let mut pem = Vec::new();
-    std::fs::File::open(path)?.take(MAX_CA_FILE_BYTES).read_to_end(&mut pem)?;
-    let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    let roots = roots.ok().filter(|roots| !roots.is_empty());
-    roots.ok_or_else(|| io::Error::other("expected certificates in PEM, 4MiB at most"))
 }

@@ -74,8 +74,7 @@ impl<'d> Environment<'d> {
     fn add_file(&mut self, file: &Path) -> Result<(), String> {
         let text = self.disk.read(file).map_err(|why| format!("the file {why}"))?;
         let text = text.ok_or("the file does not exist")?;
-        let lines = text.expose().trim_start_matches('\u{feff}').as_bytes();
-        for (count, variable) in dotenvy::from_read_iter(lines).enumerate() {
+        for (count, variable) in dotenvy::from_read_iter(text.expose().as_bytes()).enumerate() {
             let entry = count + 1;
             let malformed = |_| format!("entry {entry} is malformed, and the rest is not read");
             self.add(&file.display().to_string(), variable.map_err(malformed)?);

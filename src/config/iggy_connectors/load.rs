@@ -13,11 +13,11 @@ use super::validate::{self, Validated};
 use super::{directory, runtime, translate};
 use crate::config::admin::{AdminAccess, read_access};
 use crate::config::describe::{self, ConfigNode};
-use crate::config::load::read_bounded;
 use crate::config::reader::{Document, words};
 use crate::config::{Config, ConfigErrors};
 use crate::http_client::{self, Failure};
 use crate::secret::Secret;
+use crate::text_file::{self, TextFileError};
 
 /// Begins the path of a configuration that is a file of Iggy's runtime. The path is passed
 /// through every command, and so tells the two kinds of file apart wherever it is read.
@@ -104,14 +104,9 @@ struct SystemDisk;
 
 impl FileAccess for SystemDisk {
     fn read(&self, path: &Path) -> Result<Option<Secret>, String> {
-        match read_bounded(path, MAX_FILE_BYTES) {
-            Ok(Some(bytes)) => match str::from_utf8(&bytes) {
-                Ok(text) => Ok(Some(text.into())),
-                Err(_) => Err("is not UTF-8".to_owned()),
-            },
-            Ok(None) => Err(format!("is larger than {MAX_FILE_BYTES} bytes")),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(format!("cannot be read: {error}")),
+        match text_file::read(path, MAX_FILE_BYTES) {
+            Err(TextFileError::Unreadable(why)) if why.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|error| error.to_string()),
         }
     }
 

@@ -85,6 +85,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::config::SystemSecrets;
+    use crate::text_file::tests::saved_by_every_editor;
 
     /// Files by path, or why they cannot be read.
     #[derive(Default)]
@@ -173,6 +175,15 @@ mod tests {
         assert!(!format!("{plan:?}").contains("first-pw"));
         let plan = PostgresPlan::parse(URI, Some("given")).unwrap().with_passfile(&files);
         assert_eq!((plan.password_of(0), plan.password_of(1)), (Some("given"), Some("given")));
+    }
+
+    #[test]
+    fn a_password_is_the_same_whichever_editor_saved_the_file() {
+        for file in saved_by_every_editor("db:5432:shop:tide:pässword\n") {
+            let connection = format!("{URI}?passfile={}", file.path().display());
+            let plan = PostgresPlan::parse(&connection, None).unwrap();
+            assert_eq!(plan.with_passfile(&SystemSecrets).password_of(0), Some("pässword"));
+        }
     }
 
     #[test]

@@ -9,7 +9,6 @@
 
 mod certificate;
 
-use std::fs;
 use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +28,7 @@ use rustls::{
 use self::certificate::OldVersion;
 use crate::ingest::pg_io::TlsFault;
 use crate::pg_wire::end_point;
+use crate::text_file::{self, TextFileError};
 use crate::tls_errors::{self, TlsPeer};
 
 /// The largest file of certificates or keys, in bytes.
@@ -426,9 +426,11 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates_in(&read(path)?, &path.display().to_string())
 }
 
-fn certificates_in(pem: &[u8], name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    // Behind a byte order mark the parser would skip the first certificate.
-    let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
+/// Parses PEM text, which errors call `name`. It must hold at least one certificate.
+pub(crate) fn certificates_in(
+    pem: &[u8],
+    name: &str,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -447,11 +449,10 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 
 /// Reads a PEM file, which errors call `name`.
 pub(crate) fn read_named(path: &Path, name: &str) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    match fs::File::open(path).and_then(|file| file.take(FILE_LIMIT + 1).read_to_end(&mut bytes)) {
-        Ok(len) if len as u64 <= FILE_LIMIT => Ok(bytes),
-        Ok(_) => Err(setup(format!("{name} is larger than {FILE_LIMIT} bytes"))),
-        Err(error) => Err(setup(format!("{name}: {error}"))),
+    match text_file::read(path, FILE_LIMIT) {
+        Ok(text) => Ok(text.expose().as_bytes().to_vec()),
+        Err(TextFileError::Unreadable(error)) => Err(setup(format!("{name}: {error}"))),
+        Err(error) => Err(setup(format!("{name} {error}; expected a PEM file"))),
     }
 }
 

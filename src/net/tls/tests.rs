@@ -1,5 +1,7 @@
 //! Handshakes with a server in memory.
 
+use std::fs;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
