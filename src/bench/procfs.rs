@@ -6,32 +6,28 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::process::{Process, Schedstat, Stat, all_processes};
+use procfs::{CpuInfo, Current, FromRead, ticks_per_second};
 use serde_json::{Value, json};
-
-/// `/proc` reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
-const TICKS_PER_SECOND: u64 = 100;
 
 /// User and system time of a running process.
 pub fn own_cpu(pid: u32) -> Duration {
-    cpu(pid, 11)
+    from_ticks(stat(pid).map_or(0, |stat| stat.utime + stat.stime))
 }
 
 /// User and system time of all children that a process has reaped.
 pub fn reaped_cpu(pid: u32) -> Duration {
-    cpu(pid, 13)
+    from_ticks(stat(pid).map_or(0, |stat| (stat.cutime + stat.cstime).unsigned_abs()))
 }
 
-/// The sum of the `stat` field at `index` and the next one.
-fn cpu(pid: u32, index: usize) -> Duration {
-    let ticks = stat(pid).map_or(0, |stat| number(&stat, index) + number(&stat, index + 1));
-    Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND)
+fn from_ticks(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1_000 / ticks_per_second())
 }
 
 /// How many children this process has.
 pub fn children(pid: u32) -> usize {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    pids.filter(|child| stat(*child).is_some_and(|stat| number(&stat, 1) == u64::from(pid))).count()
+    let all = all_processes().into_iter().flatten().flatten();
+    all.filter(|it| it.stat().is_ok_and(|stat| stat.ppid == pid.cast_signed())).count()
 }
 
 /// User and system time of this thread; zero if the kernel does not report it.
@@ -59,10 +55,8 @@ fn threads_named(pid: u32, name: &str) -> impl Iterator<Item = PathBuf> {
 
 /// Whether this process ignores the signal, as it does SIGHUP under `nohup`.
 pub fn ignores_signal(signal: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+    let status = Process::myself().and_then(|it| it.status());
+    status.is_ok_and(|status| status.sigign & (1 << (signal - 1)) != 0)
 }
 
 /// The time that a thread has spent on a CPU, and waiting for one.
@@ -74,10 +68,13 @@ pub struct ThreadTime {
 
 impl ThreadTime {
     fn read(thread: &Path) -> ThreadTime {
-        let text = fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
-        let mut nanos = text.split_whitespace().map_while(|nanos| nanos.parse().ok());
-        let mut next = || Duration::from_nanos(nanos.next().unwrap_or(0));
-        ThreadTime { running: next(), waiting: next() }
+        let Ok(times) = Schedstat::from_file(thread.join("schedstat")) else {
+            return ThreadTime::default();
+        };
+        ThreadTime {
+            running: Duration::from_nanos(times.sum_exec_runtime),
+            waiting: Duration::from_nanos(times.run_delay),
+        }
     }
 
     pub fn since(self, earlier: ThreadTime) -> ThreadTime {
@@ -90,30 +87,21 @@ impl ThreadTime {
 
 /// Largest resident set so far, bytes; 0 for a process that has ended.
 pub fn peak_memory(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kibibytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    kibibytes.unwrap_or(0) << 10
+    let status = Process::new(pid.cast_signed()).and_then(|it| it.status());
+    status.ok().and_then(|status| status.vmhwm).unwrap_or(0) << 10
 }
 
 /// A JSON object with the processor model, the number of usable CPUs and the kernel's release.
 pub fn machine() -> Value {
-    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let model = model.map_or(std::env::consts::ARCH, |(_, name)| name);
+    let info = CpuInfo::current().ok();
+    let model = info.as_ref().and_then(|it| it.model_name(0)).unwrap_or(std::env::consts::ARCH);
     let count = std::thread::available_parallelism().map_or(1, usize::from);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     json!({ "cpu": model, "cpus": count, "kernel": kernel.trim() })
 }
 
-/// The fields of `/proc/<pid>/stat` after the command name, which may contain any character.
-fn stat(pid: u32) -> Option<Vec<String>> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
-}
-
-fn number(stat: &[String], index: usize) -> u64 {
-    stat.get(index).and_then(|field| field.parse().ok()).unwrap_or(0)
+fn stat(pid: u32) -> Option<Stat> {
+    Process::new(pid.cast_signed()).ok()?.stat().ok()
 }
 
 #[cfg(test)]

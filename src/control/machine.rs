@@ -4,6 +4,9 @@
 use std::fs;
 use std::path::{Component, Path};
 
+use procfs::process::MountInfo;
+use procfs::{FromRead, ProcessCGroups};
+
 /// The files of cgroup v2 and v1 that limit memory. Above `memory.high` a process is throttled.
 const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
@@ -40,18 +43,19 @@ impl Machine {
     }
 }
 
+/// Reads only one line, because procfs refuses the shortened `meminfo` of some sandboxes.
 fn ram(meminfo: &str) -> Option<u64> {
     number_after(meminfo, "MemTotal:").map(|kibibytes| kibibytes.saturating_mul(1024))
 }
 
 /// `read` returns the text of a file, which is empty if the file is missing.
 fn memory_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
-    let groups = read(Path::new("/proc/self/cgroup"));
+    let groups = ProcessCGroups::from_read(read(Path::new("/proc/self/cgroup")).as_bytes()).ok()?;
     let mounts = read(Path::new("/proc/self/mountinfo"));
     let mut limits = Vec::new();
-    for mount in mounts.lines().filter_map(Mount::parse) {
-        let Some(own) = mount.own_group(&groups) else { continue };
-        for dir in own.ancestors().map(|group| mount.point.join(group)) {
+    for mount in mounts.lines().filter_map(|line| MountInfo::from_line(line).ok()) {
+        let Some(own) = own_group(&mount, &groups) else { continue };
+        for dir in own.ancestors().map(|group| mount.mount_point.join(group)) {
             let limit = |name| read(&dir.join(name)).trim().parse::<u64>().ok();
             limits.extend(LIMIT_FILES.into_iter().filter_map(limit));
             // v1 also reports the limits of ancestors above the mount.
@@ -67,38 +71,18 @@ fn number_after(text: &str, label: &str) -> Option<u64> {
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// A mounted cgroup hierarchy that can limit memory.
-struct Mount<'t> {
-    /// The group that is visible at `point`.
-    root: &'t Path,
-    point: &'t Path,
-    /// Its controller in `/proc/self/cgroup`, where v2 has none.
-    controller: &'static str,
-}
-
-impl<'t> Mount<'t> {
-    /// Reads a line of `/proc/self/mountinfo`.
-    fn parse(line: &'t str) -> Option<Mount<'t>> {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut fields = file_system.split(' ');
-        let controller = match (fields.next()?, fields.nth(1)?) {
-            ("cgroup2", _) => "",
-            ("cgroup", options) if options.split(',').any(|it| it == "memory") => "memory",
-            _ => return None,
-        };
-        let mut paths = mount.split(' ').skip(3).map(Path::new);
-        Some(Mount { root: paths.next()?, point: paths.next()?, controller })
-    }
-
-    /// The group of this process, relative to the mount point; `None` if it is outside the mount.
-    fn own_group<'g>(&self, groups: &'g str) -> Option<&'g Path> {
-        let own = groups.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            controllers.split(',').any(|it| it == self.controller).then_some(Path::new(path))
-        })?;
-        let own = own.strip_prefix(self.root).ok()?;
-        own.components().all(|part| matches!(part, Component::Normal(_))).then_some(own)
-    }
+/// The group of this process, relative to the mount point. `None` if the mount is no cgroup
+/// hierarchy that can limit memory, or if the group is outside it.
+fn own_group<'g>(mount: &MountInfo, groups: &'g ProcessCGroups) -> Option<&'g Path> {
+    let own = groups.0.iter().find(|group| match mount.fs_type.as_str() {
+        "cgroup2" => group.controllers.is_empty(),
+        "cgroup" if mount.super_options.contains_key("memory") => {
+            group.controllers.iter().any(|it| it == "memory")
+        }
+        _ => false,
+    })?;
+    let own = Path::new(&own.pathname).strip_prefix(&mount.root).ok()?;
+    own.components().all(|part| matches!(part, Component::Normal(_))).then_some(own)
 }
 
 #[cfg(test)]

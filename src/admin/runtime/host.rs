@@ -1,9 +1,10 @@
 //! The processor and memory figures of `/stats`, read from `/proc`.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::admin::process::{ProcessUsage, bytes_of};
+use procfs::{CpuTime, Current, CurrentSI, KernelStats, Meminfo};
+
+use crate::admin::process::ProcessUsage;
 
 /// The kernel counts processor time in steps of 10 ms, so a shorter period would be mostly noise.
 const MIN_PERIOD: Duration = Duration::from_millis(200);
@@ -37,7 +38,7 @@ struct CpuTimes {
 
 impl CpuTimes {
     fn read(process: &ProcessUsage) -> CpuTimes {
-        let host = fs::read_to_string("/proc/stat").ok().as_deref().and_then(host_ticks);
+        let host = KernelStats::current().ok().map(|stats| host_ticks(&stats.total));
         CpuTimes { at: Instant::now(), process_seconds: process.cpu_seconds, host }
     }
 }
@@ -61,31 +62,36 @@ impl HostSampler {
             let total = now.1.saturating_sub(before.1);
             100.0 * busy as f64 / total.max(1) as f64
         });
-        let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let memory = Meminfo::current().ok();
         HostUsage {
             process_cpu: used.map(|(now, before)| 100.0 * (now - before) / seconds),
             host_cpu,
             resident_bytes: process.resident_bytes,
-            total_bytes: bytes_of(&memory, "MemTotal:"),
-            available_bytes: bytes_of(&memory, "MemAvailable:"),
+            total_bytes: memory.as_ref().map(|it| it.mem_total),
+            available_bytes: memory.and_then(|it| it.mem_available),
         }
     }
 }
 
-/// The busy and total ticks in the first line of `/proc/stat`. Guest time is part of user time.
-fn host_ticks(stat: &str) -> Option<(u64, u64)> {
-    let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
-    let ticks: Vec<u64> = fields.map(|it| it.parse().ok()).collect::<Option<_>>()?;
-    let total = ticks.iter().sum::<u64>();
-    let idle = ticks.get(3)? + ticks.get(4)?;
-    Some((total - idle, total))
+/// The busy and total ticks. Guest time is part of user time.
+fn host_ticks(cpu: &CpuTime) -> (u64, u64) {
+    let interrupted: u64 = [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+    let busy = cpu.user + cpu.nice + cpu.system + interrupted;
+    (busy, busy + cpu.idle + cpu.iowait.unwrap_or(0))
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::{FromReadSI, KernelStats, current_system_info};
+
     #[test]
     fn idle_and_iowait_are_not_busy() {
-        assert_eq!(super::host_ticks("cpu  1 2 3 40 50 6 7 8 9 9\ncpu0 1"), Some((27, 117)));
-        assert_eq!(super::host_ticks("cpu  1 2"), None);
+        let ticks = |cpu: &str| {
+            let text = format!("{cpu}\nctxt 1\nbtime 1\nprocesses 1\n");
+            let stats = KernelStats::from_read(text.as_bytes(), current_system_info());
+            stats.ok().map(|stats| super::host_ticks(&stats.total))
+        };
+        assert_eq!(ticks("cpu  1 2 3 40 50 6 7 8 9 9"), Some((27, 117)));
+        assert_eq!(ticks("cpu  1 2"), None);
     }
 }
