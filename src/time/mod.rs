@@ -79,15 +79,9 @@ impl Sub for Millis {
 /// RFC 3339 in UTC with microseconds, the format of every displayed timestamp.
 impl fmt::Display for UnixMicros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.0 / 1_000_000;
-        let micros = self.0 % 1_000_000;
-        let days = seconds / 86_400;
-        let of_day = seconds % 86_400;
-        let (year, month, day) = civil_from_days(days.cast_signed());
-        let hour = of_day / 3_600;
-        let minute = of_day / 60 % 60;
-        let second = of_day % 60;
-        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
+        // A corrupt record may hold a time after the year 9999.
+        let time = jiff::Timestamp::from_microsecond(i64::try_from(self.0).unwrap_or(i64::MAX));
+        write!(f, "{:.6}", time.unwrap_or(jiff::Timestamp::MAX))
     }
 }
 
@@ -97,7 +91,8 @@ const DAYS_PER_ERA: i64 = 146_097;
 /// Days from 0000-03-01 to 1970-01-01.
 const DAYS_BEFORE_1970: i64 = 719_468;
 
-/// Year (0 is 1 BC), month and day of a day counted from 1970-01-01.
+/// Year (0 is 1 BC), month and day of a day counted from 1970-01-01. The values of Postgres need
+/// this function, because their years go beyond 9999, where the calendar of jiff ends.
 #[inline]
 pub(crate) fn civil_from_days(days: i64) -> (i64, u64, u64) {
     let days = days + DAYS_BEFORE_1970;
