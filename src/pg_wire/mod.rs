@@ -26,6 +26,7 @@ pub mod replication;
 pub mod startup;
 mod startup_error;
 pub mod test_decoding;
+pub(crate) mod time_text;
 pub mod value;
 
 pub use error::{Notice, PgWireError, ServerError};

@@ -12,8 +12,8 @@ use crate::ingest::postgres::relation::{ColumnDraft, Relation, RelationError, Re
 use crate::ingest::postgres::row::Op;
 use crate::pg_wire::pgoutput::{Full, OldKind, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
+use crate::pg_wire::time_text::unix_micros;
 use crate::pg_wire::{Lsn, oid};
-use crate::time::days_from_civil;
 
 /// The definitions of all tables that have appeared in the stream.
 #[derive(Debug, Default)]
@@ -241,45 +241,8 @@ impl LineTable {
 pub fn commit_time(line: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(line).ok()?;
     let (_, time) = text.strip_suffix(')')?.split_once(" (at ")?;
-    let (date, time) = time.split_once(' ')?;
-    let mut date = date.splitn(3, '-').map(|part| part.parse::<i64>().ok());
-    let year = date.next()??;
-    let month = date.next()??;
-    let day = date.next()??;
-    let (clock, zone) = time.split_at(time.find(['+', '-'])?);
-    let mut clock = clock.splitn(3, ':');
-    let hour = number(clock.next()?)?;
-    let minute = number(clock.next()?)?;
-    let (second, fraction) = split_fraction(clock.next()?)?;
-    let of_day = (hour * 3_600 + minute * 60 + second) * 1_000_000 + fraction;
-    let is_valid =
-        (1..=12).contains(&month) && (1..=31).contains(&day) && (0..10_000).contains(&year);
-    let time = days_from_civil(year, month, day) * 86_400_000_000 + of_day;
-    is_valid.then(|| offset_us(zone).map(|offset| time - offset))?
-}
-
-fn number(text: &str) -> Option<i64> {
-    (text.len() <= 4 && text.bytes().all(|b| b.is_ascii_digit())).then(|| text.parse().ok())?
-}
-
-fn split_fraction(second: &str) -> Option<(i64, i64)> {
-    let (whole, fraction) = second.split_once('.').unwrap_or((second, ""));
-    let scale = 10_i64.pow(6_u32.checked_sub(fraction.len().try_into().ok()?)?);
-    let digit = |sum, digit: char| Some(sum * 10 + i64::from(digit.to_digit(10)?));
-    Some((number(whole)?, fraction.chars().try_fold(0, digit)? * scale))
-}
-
-/// `+00`, `-03:30`, `+05:53:28`.
-fn offset_us(zone: &str) -> Option<i64> {
-    let (sign, zone) = match zone.split_at_checked(1)? {
-        ("+", zone) => (1, zone),
-        (_, zone) => (-1, zone),
-    };
-    let mut seconds = 0;
-    for (part, unit) in zone.split(':').zip([3_600, 60, 1]) {
-        seconds += number(part)? * unit;
-    }
-    Some(sign * seconds * 1_000_000)
+    let has_zone = time.split_once(' ')?.1.contains(['+', '-']);
+    unix_micros(time).filter(|_| has_zone)
 }
 
 #[cfg(test)]

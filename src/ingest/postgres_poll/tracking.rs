@@ -12,7 +12,7 @@ use super::sql::{self, Statement};
 use crate::config::PollPlan;
 use crate::ingest::cursor::{Cursor, Entry};
 use crate::pg_wire::data_row::Values;
-use crate::time::days_from_civil;
+use crate::pg_wire::time_text::unix_micros;
 
 /// Applies where the server gives no proof, unless `look_back` is set.
 const DEFAULT_LOOK_BACK: Duration = Duration::from_secs(30);
@@ -220,7 +220,7 @@ impl TrackingRule {
             Scale::Integer => text.parse().ok(),
             _ if !self.is_time() => None,
             _ if text == "-infinity" => Some(i64::MIN),
-            _ => micros(text),
+            _ => unix_micros(text),
         }
     }
 
@@ -282,22 +282,6 @@ impl TrackingRule {
 fn is_updated(sent: u64, now: u64) -> bool {
     let change = sent ^ now;
     sent != 0 && now != 0 && change & VERSION_PART != 0 && change >> 24 != 0
-}
-
-/// Microseconds since 1970 of a date or a time in the ISO style, in UTC.
-fn micros(text: &str) -> Option<i64> {
-    let (text, is_bc) = text.strip_suffix(" BC").map_or((text, false), |text| (text, true));
-    let text = text.strip_suffix("+00").unwrap_or(text);
-    let (text, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let mut numbers = [0_i64; 6];
-    for (number, part) in numbers.iter_mut().zip(text.split(['-', ' ', ':'])) {
-        *number = part.parse::<u32>().ok()?.into();
-    }
-    let [year, month, day, hour, minute, second] = numbers;
-    let days = days_from_civil(if is_bc { 1 - year } else { year }, month, day);
-    let scale = 10_i64.pow(6_u32.checked_sub(u32::try_from(fraction.len()).ok()?)?);
-    let seconds = ((days * 24 + hour) * 60 + minute) * 60 + second;
-    Some(seconds.saturating_mul(1_000_000).saturating_add(fraction.parse::<i64>().ok()? * scale))
 }
 
 #[cfg(test)]

@@ -2,10 +2,9 @@
 //! writes with `DateStyle = ISO` and `IntervalStyle = postgres`. Each function returns `None` for
 //! any other text.
 
-use crate::time::{civil_from_days, days_from_civil};
+use crate::pg_wire::time_text::{DAY, SECOND, clock, days, era, in_utc, number};
+use crate::time::civil_from_days;
 
-const SECOND: i64 = 1_000_000;
-const DAY: i64 = 86_400 * SECOND;
 /// A twelfth of 365.25 days.
 const MONTH: i64 = 2_629_800 * SECOND;
 
@@ -87,40 +86,6 @@ fn unit(precision: i32) -> i64 {
     if (0..=3).contains(&precision) { 1000 } else { 1 }
 }
 
-fn era(text: &str) -> (&str, bool) {
-    text.strip_suffix(" BC").map_or((text, false), |text| (text, true))
-}
-
-fn days((text, is_bc): (&str, bool)) -> Option<i64> {
-    let (year, rest) = text.split_once('-')?;
-    let (month, day) = rest.split_once('-')?;
-    let year = number(year)?;
-    let month = number(month)?;
-    let day = number(day)?;
-    let is_date = (1..=12).contains(&month) && (1..=31).contains(&day);
-    is_date.then(|| days_from_civil(if is_bc { 1 - year } else { year }, month, day))
-}
-
-/// Microseconds of `hours[:minutes[:seconds[.fraction]]]`.
-fn clock(text: &str) -> Option<i64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let missing = 6_u32.checked_sub(u32::try_from(fraction.len()).ok()?)?;
-    let mut micros = number(fraction)? * 10_i64.pow(missing);
-    let mut units = [3600 * SECOND, 60 * SECOND, SECOND].into_iter();
-    for part in whole.split(':') {
-        micros = micros.checked_add(number(part)?.checked_mul(units.next()?)?)?;
-    }
-    Some(micros)
-}
-
-/// A time with its zone, as microseconds from midnight in UTC. It may lie on another day.
-fn in_utc(text: &str) -> Option<i64> {
-    let (local, zone) = text.split_at(text.find(['+', '-'])?);
-    let local = clock(local)?;
-    let offset = clock(&zone[1..])?;
-    local.checked_add(if zone.starts_with('-') { offset } else { -offset })
-}
-
 /// The time of day with at least `digits` fractional digits.
 fn iso_time(micros: i64, digits: usize) -> String {
     let micros = micros.rem_euclid(DAY);
@@ -129,10 +94,4 @@ fn iso_time(micros: i64, digits: usize) -> String {
     let fraction = &fraction[..fraction.trim_end_matches('0').len().max(digits.min(6))];
     let point = if fraction.is_empty() { "" } else { "." };
     format!("{:02}:{:02}:{:02}{point}{fraction}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
-}
-
-/// One to ten digits.
-fn number(text: &str) -> Option<i64> {
-    let is_number = text.len() <= 10 && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number)
 }
