@@ -13,6 +13,8 @@ use ureq::{Agent, Error};
 use crate::secret::Secret;
 use crate::tls_errors::{self, TlsPeer};
 
+pub(crate) const USER_AGENT: &str = concat!("tidegate/", env!("CARGO_PKG_VERSION"));
+
 /// The largest document, in bytes.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
@@ -85,6 +87,6 @@ pub(crate) fn config_with_roots(timeout: Duration, roots: &[CertificateDer<'_>])
         .max_redirects(0)
         .proxy(None)
         .accept("application/json")
-        .user_agent(concat!("tidegate/", env!("CARGO_PKG_VERSION")))
+        .user_agent(USER_AGENT)
         .build()
 }

@@ -7,29 +7,29 @@ use std::cell::Cell;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use http::Request;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use ureq::Agent;
-use ureq::http::Request;
 
 use super::model::{Destination, History, Report, Text};
 use super::target::{AdminAddress, DaemonTarget, TOKEN_VARIABLE, TargetArgs};
-use super::{Error, tls, unix};
+use super::transport::{self, Failure, Reply};
+use super::{Error, tls};
 use crate::cli::Exit;
-use crate::http_client;
+use crate::http_client::USER_AGENT;
 use crate::ingest::poller::io::percent_encoded;
+use crate::net::tls::Trust;
 use crate::status::reload::ReloadReport;
 
 /// From the connect to the last byte. The daemon answers a command within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// A partition with full histories of gaps and changes takes about 10 KiB of the status.
-const MAX_REPLY_BYTES: u64 = 128 << 20;
 
 /// A renewed lag must be clearly younger than the wait, although the clocks round to milliseconds.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) struct DaemonClient {
-    agent: Agent,
+    /// `None` if the address is not one of HTTPS.
+    trust: Option<Trust>,
     target: DaemonTarget,
     reads_need_token: Cell<bool>,
 }
@@ -56,13 +56,9 @@ impl DaemonClient {
     }
 
     fn to(target: DaemonTarget) -> Result<DaemonClient, Error> {
-        let config = http_client::config(REQUEST_TIMEOUT, false);
-        let agent = match &target.address {
-            it if it.is_tls() => tls::agent(config, &target.trusted).map_err(Error::usage)?,
-            AdminAddress::Url(_) => config.into(),
-            AdminAddress::Unix(path) => unix::agent(config, path),
-        };
-        Ok(DaemonClient { agent, target, reads_need_token: Cell::new(false) })
+        let trust = target.address.is_tls().then(|| tls::trust(&target.trusted));
+        let trust = trust.transpose().map_err(Error::usage)?;
+        Ok(DaemonClient { trust, target, reads_need_token: Cell::new(false) })
     }
 
     pub fn address(&self) -> &AdminAddress {
@@ -144,72 +140,49 @@ impl DaemonClient {
         self.accept(reply)
     }
 
-    /// A GET, or a POST of `body`. Returns the status code and the body of the reply.
-    fn exchange(
-        &self,
-        path: &str,
-        body: Option<&str>,
-        timeout: Duration,
-    ) -> Result<(u16, Vec<u8>), Error> {
+    /// Sends a GET, or a POST of `body`.
+    fn exchange(&self, path: &str, body: Option<&str>, timeout: Duration) -> Result<Reply, Error> {
         let base = match self.address() {
             AdminAddress::Url(url) => url.as_str(),
             AdminAddress::Unix(_) => "http://localhost",
         };
-        let mut request = Request::builder().uri(format!("{base}{path}"));
+        let mut request = Request::builder()
+            .uri(format!("{base}{path}"))
+            .header("accept", "application/json")
+            .header("user-agent", USER_AGENT);
         if let Ok((token, _)) = &self.target.token
             && (body.is_some() || self.reads_need_token.get())
         {
             request = request.header("authorization", format!("Bearer {}", token.expose()));
         }
-        let reply = match body {
-            Some(body) => self.send(request.method("POST").body(body), timeout),
-            None => self.send(request.body(()), timeout),
-        };
-        reply.map_err(|error| self.explain(error, timeout))
+        if let Some(body) = body {
+            request = request.method("POST").header("content-length", body.len());
+        }
+        let request = request.body(body.unwrap_or_default().to_owned());
+        let request = request.map_err(|error| self.explain(error.into()))?;
+        transport::send(self.address(), self.trust.as_ref(), request, timeout)
+            .map_err(|failure| self.explain(failure))
     }
 
-    fn send(
-        &self,
-        request: http::Result<Request<impl ureq::AsSendBody>>,
-        timeout: Duration,
-    ) -> Result<(u16, Vec<u8>), ureq::Error> {
-        let request = self.agent.configure_request(request?).timeout_global(Some(timeout)).build();
-        let mut response = self.agent.run(request)?;
-        let body = response.body_mut().with_config().limit(MAX_REPLY_BYTES).read_to_vec()?;
-        Ok((response.status().as_u16(), body))
-    }
-
-    fn explain(&self, error: ureq::Error, timeout: Duration) -> Error {
+    fn explain(&self, failure: Failure) -> Error {
         let address = self.address();
-        let cause = match error {
-            ureq::Error::Protocol(_) | ureq::Error::LargeResponseHeader(..) => {
-                return self.foreign("the reply is not HTTP");
-            }
-            ureq::Error::BodyExceedsLimit(_) => {
-                return self.foreign(&format!("the reply exceeds {} MiB", MAX_REPLY_BYTES >> 20));
-            }
-            ureq::Error::Http(_) => {
-                return Error::usage("the token or the address has a character that HTTP forbids");
-            }
-            ureq::Error::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
+        match &failure {
+            Failure::BadRequest(_) => Error::usage(failure.to_string()),
+            Failure::NotHttp | Failure::TooLarge => self.foreign(&failure.to_string()),
+            Failure::Tls(why) => Error::Other(Exit::Peer, format!("{address}: {why}")),
+            Failure::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let fix = "run this command as the daemon's user";
-                return Error::Other(Exit::Peer, format!("{address}: {error}; {fix}"));
+                Error::Other(Exit::Peer, format!("{address}: {error}; {fix}"))
             }
-            ureq::Error::Io(error) if error.kind() == ErrorKind::InvalidData => {
-                return Error::Other(Exit::Peer, format!("{address}: {error}"));
-            }
-            ureq::Error::Timeout(_) => format!("no complete reply within {timeout:.0?}"),
-            ureq::Error::Io(error) => error.to_string(),
-            other => other.to_string(),
-        };
-        Error::Unreachable(format!(
-            "no daemon answers at {address}: {cause}; start it, or compare the address with \
-             listen in its [admin]"
-        ))
+            Failure::Io(_) | Failure::Timeout(_) => Error::Unreachable(format!(
+                "no daemon answers at {address}: {failure}; start it, or compare the address with \
+                 listen in its [admin]"
+            )),
+        }
     }
 
     /// The body of a successful reply.
-    fn accept(&self, (code, body): (u16, Vec<u8>)) -> Result<Vec<u8>, Error> {
+    fn accept(&self, (code, body): Reply) -> Result<Vec<u8>, Error> {
         if code == 200 {
             return Ok(body);
         }

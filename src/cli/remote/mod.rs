@@ -26,7 +26,7 @@ mod tables;
 mod target;
 mod tls;
 mod top;
-mod unix;
+mod transport;
 mod wait;
 
 use clap::Subcommand;

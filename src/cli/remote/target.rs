@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use ureq::http::Uri;
+use http::Uri;
 
 use super::Error;
 use super::tls::Trusted;

@@ -1,18 +1,16 @@
-//! HTTPS to the admin interface. The HTTP client's own TLS cannot trust a single certificate, so
-//! this uses the sessions and the rules of the connections to Iggy.
+//! HTTPS to the admin interface. Certificates are checked by the rules of the connections to Iggy,
+//! which can also trust a single certificate.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
-use ureq::config::Config;
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
-};
-use ureq::{Agent, Error};
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::{Connect, TlsConnector};
 
 use crate::ingest::pg_io::TlsFault;
-use crate::net::tls::{self, Check, Roots, Session, TlsError, TlsOptions, Trust};
+use crate::net::tls::{self, Check, Roots, TlsError, TlsOptions, Trust};
+use crate::tls_errors::{self, TlsPeer};
 
 const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----";
 
@@ -44,106 +42,31 @@ impl Trusted {
     }
 }
 
-/// A client of `https://` URLs. A failure of TLS is an I/O error of the kind `InvalidData`.
-pub(super) fn agent(config: Config, trusted: &Trusted) -> Result<Agent, String> {
-    let trust = trusted.load().map_err(|TlsError { why, .. }| {
+/// Reads the trusted certificates. The error names its fix.
+pub(super) fn trust(trusted: &Trusted) -> Result<Trust, String> {
+    trusted.load().map_err(|TlsError { why, .. }| {
         let advice = "pass the daemon's authority to --ca-file, or use the daemon's working \
                       directory if cert_file is relative";
         format!("no certificate to trust: {why}; {advice}")
-    })?;
-    let connector = ().chain(TcpConnector::default()).chain(TlsConnector(trust));
-    Ok(Agent::with_parts(config, connector, DefaultResolver::default()))
+    })
 }
 
-struct TlsConnector(Trust);
-
-impl<T: Transport> Connector<T> for TlsConnector {
-    type Out = TlsTransport<T>;
-
-    fn connect(
-        &self,
-        details: &ConnectionDetails<'_>,
-        socket: Option<T>,
-    ) -> Result<Option<TlsTransport<T>>, Error> {
-        let Some(socket) = socket else { return Ok(None) };
-        let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let session = self.0.begin(host).map_err(explain)?;
-        let config = details.config;
-        let buffers = LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size());
-        let mut transport = TlsTransport { socket, session, buffers, decrypted: Vec::new() };
-        while transport.session.is_handshaking() {
-            transport.flush(details.timeout)?;
-            if !transport.receive(details.timeout)? {
-                return Err(io::Error::other("the connection ended in the TLS handshake").into());
-            }
-        }
-        Ok(Some(transport))
-    }
+/// Starts the handshake with `host`, which is a name or an IP address.
+pub(super) fn connect(
+    trust: &Trust,
+    host: &str,
+    socket: TcpStream,
+) -> Result<Connect<TcpStream>, String> {
+    // A certificate does not name the zone of an IPv6 address.
+    let name = host.split_once('%').map_or(host, |(address, _zone)| address);
+    let name = ServerName::try_from(name.to_owned())
+        .map_err(|_| format!("TLS fails: {host:?} cannot be the name of a host"))?;
+    Ok(TlsConnector::from(trust.config()).connect(name, socket))
 }
 
-struct TlsTransport<T> {
-    socket: T,
-    session: Session,
-    buffers: LazyBuffers,
-    /// What is not in `buffers` yet.
-    decrypted: Vec<u8>,
-}
-
-impl<T: Transport> TlsTransport<T> {
-    fn flush(&mut self, timeout: NextTimeout) -> Result<(), Error> {
-        let mut records = Vec::new();
-        self.session.take_output(&mut records);
-        for part in records.chunks(self.socket.buffers().output().len()) {
-            self.socket.buffers().output()[..part.len()].copy_from_slice(part);
-            self.socket.transmit_output(part.len(), timeout)?;
-        }
-        Ok(())
-    }
-
-    /// Reads from the socket once. False at its end.
-    fn receive(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        if !self.socket.await_input(timeout)? {
-            return Ok(false);
-        }
-        let arrived = self.socket.buffers();
-        let amount = arrived.input().len();
-        let put = |plain: &[u8]| self.decrypted.extend_from_slice(plain);
-        self.session.receive(arrived.input(), put).map_err(explain)?;
-        arrived.input_consume(amount);
-        Ok(true)
-    }
-}
-
-impl<T: Transport> Transport for TlsTransport<T> {
-    fn buffers(&mut self) -> &mut dyn Buffers {
-        &mut self.buffers
-    }
-
-    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        self.session.send(&self.buffers.output()[..amount]);
-        self.flush(timeout)
-    }
-
-    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        while self.decrypted.is_empty() && self.receive(timeout)? {}
-        let room = self.buffers.input_append_buf();
-        let amount = room.len().min(self.decrypted.len());
-        room[..amount].copy_from_slice(self.decrypted.drain(..amount).as_slice());
-        self.buffers.input_appended(amount);
-        Ok(amount > 0)
-    }
-
-    /// The daemon serves one request per connection.
-    fn is_open(&mut self) -> bool {
-        false
-    }
-
-    fn is_tls(&self) -> bool {
-        true
-    }
-}
-
-fn explain(TlsError { fault, why }: TlsError) -> Error {
+/// The cause and the fix of a failure of TLS; `None` for any other error.
+pub(super) fn explain(error: &io::Error) -> Option<String> {
+    let TlsError { fault, why } = tls::explain(tls_errors::find(error)?, TlsPeer::Server);
     let advice = match fault {
         TlsFault::WrongAuthority => "pass the authority of the daemon's certificate to --ca-file",
         TlsFault::WrongName => "or pass a name that the certificate has to --admin",
@@ -153,17 +76,5 @@ fn explain(TlsError { fault, why }: TlsError) -> Error {
         }
         _ => "if the daemon runs without [admin.tls], pass an http:// address to --admin",
     };
-    io::Error::new(io::ErrorKind::InvalidData, format!("TLS fails: {why}; {advice}")).into()
-}
-
-impl fmt::Debug for TlsConnector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TlsConnector")
-    }
-}
-
-impl<T> fmt::Debug for TlsTransport<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TlsTransport")
-    }
+    Some(format!("TLS fails: {why}; {advice}"))
 }

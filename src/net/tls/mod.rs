@@ -464,7 +464,8 @@ fn handshake(error: &io::Error) -> TlsError {
     TlsError { fault: TlsFault::Handshake, why: error.to_string() }
 }
 
-fn explain(error: &Error, peer: TlsPeer) -> TlsError {
+/// Classifies and describes an error of a session with `peer`.
+pub(crate) fn explain(error: &Error, peer: TlsPeer) -> TlsError {
     use CertificateError as C;
     let fault = match error {
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => TlsFault::WrongAuthority,
