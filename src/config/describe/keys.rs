@@ -1,14 +1,11 @@
 //! Reads `keys.toml`, the built-in file that describes every configuration key. That file explains
 //! its own notation.
-//!
-//! Every start of the daemon needs the names of the keys, but not their descriptions. To keep the
-//! start fast, the names are found by splitting the file into lines, and the descriptions are
-//! parsed as TOML only when [`TABLES`] is first used.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde::Deserialize;
+use toml::{Spanned, Value};
 
 /// The keys of one table, by name.
 pub(super) type Keys = BTreeMap<String, KeyDescription>;
@@ -16,53 +13,59 @@ pub(super) type Keys = BTreeMap<String, KeyDescription>;
 /// The name of the top-level table.
 pub(crate) const ROOT: &str = "root";
 
-/// The description that only reserves a key's place in the order.
-pub(super) const PLACEHOLDER: &str = "{}";
+/// A table as it is written. The spans give the order of its keys.
+type WrittenTable = BTreeMap<Spanned<String>, Value>;
 
-/// A table whose descriptions are not parsed.
+static FILE: LazyLock<BTreeMap<String, WrittenTable>> =
+    LazyLock::new(|| toml::from_str(include_str!("keys.toml")).expect("keys.toml is valid"));
+
+/// A table with the keys that it inherits.
 #[derive(Default)]
 pub(super) struct Outline {
     /// Its keys in the order of the file, the inherited ones first.
     names: Vec<&'static str>,
     unavailable: Vec<&'static str>,
-    /// For each key, the table in which it is written, and the text after its `=`.
-    pub lines: BTreeMap<&'static str, (&'static str, &'static str)>,
+    /// For each key, the table in which it is written, and its value there.
+    pub entries: BTreeMap<&'static str, (&'static str, &'static Value)>,
 }
 
-pub(super) static OUTLINES: LazyLock<BTreeMap<&str, Outline>> = LazyLock::new(|| {
-    let mut tables: BTreeMap<&str, Outline> = BTreeMap::new();
-    let blocks = include_str!("keys.toml").split("\n[").skip(1);
-    for (name, block) in blocks.filter_map(|block| block.split_once(']')) {
-        let mut table = Outline::default();
-        let lines = block.lines().filter(|line| !line.starts_with('#'));
-        for (key, text) in lines.filter_map(|line| line.split_once(" = ")) {
-            let quoted = text.split('"').skip(1).step_by(2);
-            match key {
-                "extends" => quoted.map(|base| &tables[base]).for_each(|base| {
-                    table.names.extend(&base.names);
-                    table.lines.extend(&base.lines);
-                }),
-                "unavailable" => table.unavailable.extend(quoted),
-                _ if table.lines.insert(key, (name, text)).is_none() => table.names.push(key),
-                _ => {}
-            }
+pub(super) static OUTLINES: LazyLock<BTreeMap<&str, Outline>> =
+    LazyLock::new(|| FILE.keys().map(|name| (name.as_str(), outline(name))).collect());
+
+fn outline(name: &'static str) -> Outline {
+    let mut written: Vec<_> = FILE[name].iter().collect();
+    written.sort_by_key(|(key, _)| key.span().start);
+    let mut table = Outline::default();
+    for (key, value) in written {
+        let listed = value.as_array().into_iter().flatten().filter_map(Value::as_str);
+        match key.get_ref().as_str() {
+            "extends" => listed.map(outline).for_each(|base| {
+                table.names.extend(base.names);
+                table.entries.extend(base.entries);
+            }),
+            "unavailable" => table.unavailable.extend(listed),
+            key if table.entries.insert(key, (name, value)).is_none() => table.names.push(key),
+            _ => {}
         }
-        tables.insert(name, table);
     }
-    tables
-});
+    table
+}
+
+/// Whether a value only reserves its key's place in the order.
+pub(super) fn is_placeholder(value: &Value) -> bool {
+    value.as_table().is_some_and(|table| table.is_empty())
+}
 
 /// Every described table with the keys that it inherits, by name.
 pub(super) static TABLES: LazyLock<BTreeMap<String, Keys>> = LazyLock::new(|| {
-    let describe = |key: &str, text: &str| {
-        let lender = OUTLINES.get(text.trim_matches('"'));
-        let text = lender.map_or(text, |table| table.lines[key].1);
-        let parsed = text.parse::<toml::Value>().and_then(toml::Value::try_into::<KeyDescription>);
+    let describe = |key: &str, value: &'static Value| {
+        let value = value.as_str().map_or(value, |lender| OUTLINES[lender].entries[key].1);
+        let parsed = value.clone().try_into::<KeyDescription>();
         (key.to_owned(), parsed.unwrap_or_else(|error| panic!("{key} in keys.toml: {error}")))
     };
     let keys = |table: &Outline| -> Keys {
-        let lines = table.lines.iter().filter(|(_, (_, text))| *text != PLACEHOLDER);
-        lines.map(|(key, (_, text))| describe(key, text)).collect()
+        let entries = table.entries.iter().filter(|(_, (_, value))| !is_placeholder(value));
+        entries.map(|(key, &(_, value))| describe(key, value)).collect()
     };
     OUTLINES.iter().map(|(name, table)| ((*name).to_owned(), keys(table))).collect()
 });

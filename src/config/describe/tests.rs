@@ -11,7 +11,7 @@ use toml::de::DeTable;
 use toml::{Table, Value};
 
 use super::effective::{effective_with, keys_of};
-use super::keys::{Keys, OUTLINES, ROOT, StringDisplay, TABLES, ValueType, ValueTypes};
+use super::keys::{Keys, ROOT, StringDisplay, TABLES, ValueType, ValueTypes};
 use super::*;
 use crate::config::reader::{Document, Section};
 use crate::config::{Config, ConfigError, SecretError, Secrets, value};
@@ -161,21 +161,6 @@ fn each_table_refuses_the_keys_that_the_schema_does_not_give_it() {
     for kind in kinds() {
         assert_eq!(definitions[kind]["properties"]["kind"]["anyOf"][0]["enum"][0], kind);
     }
-}
-
-#[test]
-fn the_lines_of_keys_toml_are_read_as_a_toml_parser_reads_them() {
-    let mut parsed = include_str!("keys.toml").parse::<Table>().unwrap();
-    for (name, outline) in OUTLINES.iter() {
-        let Some(Value::Table(mut table)) = parsed.remove(*name) else { panic!("no [{name}]") };
-        table.remove("extends");
-        let unavailable = table.remove("unavailable").unwrap_or(Value::Array(Vec::new()));
-        assert_eq!(unavailable, Value::from(keys::unavailable(name).to_vec()), "[{name}]");
-        let own = outline.lines.iter().filter(|(_, (table, _))| table == name);
-        let own = own.map(|(key, (_, text))| ((*key).to_owned(), text.parse().unwrap()));
-        assert_eq!(table, own.collect::<Table>(), "[{name}]");
-    }
-    assert!(parsed.is_empty(), "{parsed}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regex::{Captures, Regex};
 
-use crate::config::describe::keys::{self, OUTLINES, PLACEHOLDER, TABLES};
+use crate::config::describe::keys::{self, OUTLINES, TABLES};
 use crate::manual;
 
 const PAGES: [&str; 3] = ["config.md", "routing.md", "transforms.md"];
@@ -39,12 +39,12 @@ impl<'p> Page<'p> {
         let mut rows = Vec::new();
         let mut borrowed = BTreeMap::<_, Vec<_>>::new();
         for key in keys::names(name) {
-            let (table, text) = OUTLINES[name].lines[key];
+            let (table, value) = OUTLINES[name].entries[key];
             let is_elsewhere = self.headings.contains_key(format!("{name}.{key}").as_str());
-            if table != name || text == PLACEHOLDER || is_elsewhere {
+            if table != name || keys::is_placeholder(value) || is_elsewhere {
                 continue;
             }
-            match self.link(text.trim_matches('"'), None) {
+            match value.as_str().and_then(|lender| self.link(lender, None)) {
                 Some(link) => borrowed.entry(link).or_default().push(format!("`{key}`")),
                 None => rows.push(self.row(name, key)),
             }
@@ -63,8 +63,8 @@ impl<'p> Page<'p> {
             (Some(value), _) => format!("`{}`", value.to_string().replace(',', ", ")),
             (None, otherwise) => otherwise.as_deref().unwrap_or("none").to_owned(),
         };
-        let line: toml::Value = OUTLINES[table].lines[name].1.parse().unwrap();
-        let value = self.value(line["is"].as_str().unwrap());
+        let (_, written) = OUTLINES[table].entries[name];
+        let value = self.value(written["is"].as_str().unwrap());
         manual::row(&[&format!("`{name}`"), &value, &default, &key.about])
     }
 
