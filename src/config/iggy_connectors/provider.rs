@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use http::{HeaderName, HeaderValue};
 use serde_json::value::RawValue;
-use ureq::http::{HeaderName, HeaderValue};
 
 use super::directory::{self, ConnectorFile, MAX_CONNECTORS};
 use super::environment::Environment;

@@ -8,6 +8,8 @@
 //! Unlike libpq, this parser refuses a parameter that is given twice. Errors quote no values. They
 //! also omit an unknown name that may be a piece of a password which lacks its quotes or escapes.
 
+use percent_encoding::{percent_decode_str, percent_encode_byte};
+
 use super::parameters::{self, Parameter};
 use super::{ConnInfoError, error};
 use crate::secret::Secret;
@@ -96,10 +98,7 @@ pub(super) fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() || " %/:@?#[],&=".contains(c) {
-            let mut buffer = [0; 4];
-            for byte in c.encode_utf8(&mut buffer).bytes() {
-                out.push_str(&format!("%{byte:02X}"));
-            }
+            out.extend(c.to_string().bytes().map(percent_encode_byte));
         } else {
             out.push(c);
         }
@@ -211,26 +210,18 @@ fn split_place(place: &str) -> Result<(&str, &str), ConnInfoError> {
 }
 
 fn decode(text: &str, what: &str) -> Result<String, ConnInfoError> {
-    if !text.contains('%') {
-        return Ok(text.to_owned());
-    }
     let bad = |seen: &str| {
         let advice = "write a '%' itself as %25";
         error(format!("{what}: {seen}"), "'%' and two hexadecimal digits", advice)
     };
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let digit = |byte: Option<u8>| byte.and_then(|byte| char::from(byte).to_digit(16));
-        let (Some(high), Some(low)) = (digit(rest.next()), digit(rest.next())) else {
-            return Err(bad("a '%' without two hexadecimal digits"));
-        };
-        bytes.push((high * 16 + low) as u8);
+    // The library keeps a malformed escape as it is, whereas libpq refuses it.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err(bad("a '%' without two hexadecimal digits"));
     }
+    // A buffer that grew would leave an unwiped copy of a password.
+    let mut bytes = Vec::with_capacity(text.len());
+    bytes.extend(percent_decode_str(text));
     String::from_utf8(bytes).map_err(|_| bad("escapes that are not UTF-8"))
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ureq::http::Uri;
+use http::Uri;
 
 use self::elasticsearch::SearchPlan;
 use self::influxdb::InfluxPlan;

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use http::{HeaderName, Uri};
 use serde_json::{Map, Value, json};
-use ureq::http::{HeaderName, Uri};
 
 use super::Transform;
 use super::route::RouteTransform;
