@@ -33,9 +33,7 @@ fn imports_follow_the_table_in_the_architecture() {
         };
         for (line, target) in file.imports() {
             let own = target.first() == Some(&module);
-            let text = file.shipped.lines().nth(line - 1).unwrap_or_default();
-            let re_export = text.starts_with("pub use crate::compat::") && text.ends_with("::*;");
-            if !own && !re_export && !allowed.permits(&target) {
+            if !own && !allowed.permits(&target) {
                 let target = target.join("::");
                 wrong.push(format!("{}:{line}: `{module}` may not import `{target}`", file.path));
             }
@@ -45,6 +43,23 @@ fn imports_follow_the_table_in_the_architecture() {
         }
     }
     assert_none(&wrong);
+}
+
+#[test]
+fn no_two_modules_import_each_other() {
+    assert_none(&mutual_imports(&sources()));
+}
+
+#[test]
+fn an_import_is_mutual_only_outside_tests() {
+    let found = |path: &str, text: &str| {
+        mutual_imports(&[Source::new("src/a/mod.rs", "use crate::b::B;"), Source::new(path, text)])
+    };
+    let both = ["src/a/mod.rs:1: `a` and `b`", "src/b.rs:2: `b` and `a`"];
+    let both = both.map(|start| format!("{start} import each other"));
+    assert_eq!(found("src/b.rs", "use crate::b::C;\nuse crate::{a, c};"), both);
+    assert_none(&found("src/b/tests.rs", "use crate::a;"));
+    assert_none(&found("src/b.rs", "#[cfg(test)]\nmod tests {\n    use crate::a;\n}"));
 }
 
 #[test]
@@ -110,7 +125,7 @@ fn every_file_says_briefly_what_it_is() {
 
 #[test]
 fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
-    const PURE: [&str; 21] = [
+    const PURE: [&str; 22] = [
         "src/batch.rs",
         "src/time",
         "src/iggy_wire/",
@@ -121,12 +136,13 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "src/pacing/",
         "src/control/paths.rs",
         "src/statefile/",
-        "src/shard/client/",
+        "src/iggy_client/client/",
+        "src/iggy_client/cluster/",
+        "src/iggy_client/event.rs",
         "src/shard/pipeline",
         "src/ops/rebuild/search",
         "src/shard/event.rs",
-        "src/shard/snapshot.rs",
-        "src/shard/cluster/q",
+        "src/shard/cluster/quarantine.rs",
         "src/shard/mirror/",
         "src/shard/routed/",
         "src/status/",
@@ -147,8 +163,10 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "println!",
         "Mutex<",
     ];
+    // The first uses `std::net` to parse addresses. The second has counters that two threads share.
+    const EXCEPTIONS: [&str; 2] = ["src/iggy_client/cluster/nodes.rs", "src/status/requests.rs"];
     let mut wrong = Vec::new();
-    for file in sources().iter().filter(|file| PURE.iter().any(|p| file.path.starts_with(p))) {
+    for file in sources_in(&PURE, &EXCEPTIONS) {
         for (line, token) in file.find_any(&IMPURE) {
             wrong.push(format!("{}:{line}: pure code uses `{}`", file.path, token.trim()));
         }
@@ -156,17 +174,27 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
     assert_none(&wrong);
 }
 
-/// I6. Only tests inject file faults.
+/// I6, for the shard and the drivers.
 #[test]
 fn a_shard_takes_no_lock() {
-    const EXCEPTIONS: [&str; 2] =
-        ["src/shard/driver/allocator/", "src/shard/driver/files/faults.rs"];
+    const LOCK_FREE: [&str; 9] = [
+        "src/gateway/",
+        "src/iggy_client/",
+        "src/net/",
+        "src/os/",
+        "src/plugin_host/",
+        "src/shard/",
+        "src/state_dir/",
+        "src/status/admin_command.rs",
+        "src/status/report.rs",
+    ];
+    // I6 excepts the allocator, no shard uses the admin client, and only tests inject file faults.
+    const EXCEPTIONS: [&str; 3] =
+        ["src/os/allocator/", "src/iggy_client/admin/", "src/state_dir/faults.rs"];
     let mut wrong = Vec::new();
-    for file in sources().iter().filter(|file| file.path.starts_with("src/shard/")) {
-        if !file.is_test() && !EXCEPTIONS.iter().any(|path| file.path.starts_with(path)) {
-            for (line, token) in file.find_any(&["Mutex", "RwLock", "Condvar"]) {
-                wrong.push(format!("{}:{line}: a shard must not use a `{token}`", file.path));
-            }
+    for file in sources_in(&LOCK_FREE, &EXCEPTIONS).iter().filter(|file| !file.is_test()) {
+        for (line, token) in file.find_any(&["Mutex", "RwLock", "Condvar"]) {
+            wrong.push(format!("{}:{line}: a shard must not use a `{token}`", file.path));
         }
     }
     assert_none(&wrong);
@@ -197,11 +225,8 @@ fn the_wire_cannot_panic_on_what_it_reads() {
         before.ends_with("const { ") || is_name && operand == operand.to_uppercase()
     };
     let mut wrong = Vec::new();
-    let is_wire = |file: &&Source| {
-        let wires = ["src/iggy_wire/", "src/pg_wire/"];
-        wires.iter().any(|wire| file.path.starts_with(wire)) && !file.is_test()
-    };
-    for file in sources().iter().filter(is_wire) {
+    let wires = sources_in(&["src/iggy_wire/", "src/pg_wire/"], &[]);
+    for file in wires.iter().filter(|file| !file.is_test()) {
         for (line, token) in file.find_any(&CASTS).into_iter().chain(file.find_any(&PANICS)) {
             if !constant(file.shipped.lines().nth(line - 1).unwrap_or_default(), token) {
                 wrong.push(format!("{}:{line}: the wire uses `{}`", file.path, token.trim()));
@@ -212,19 +237,23 @@ fn the_wire_cannot_panic_on_what_it_reads() {
 }
 
 #[test]
-fn unsafe_code_lives_in_the_driver_only() {
+fn unsafe_code_lives_in_the_drivers_only() {
     // The checksum has one call into code for a CPU feature that it has detected, and only
     // a benchmark creates network namespaces.
-    const DRIVER: [&str; 4] = [
+    const DRIVERS: [&str; 8] = [
         "src/bench/relay/link/netns.rs",
-        "src/shard/driver",
-        "src/shard/pin.rs",
+        "src/iggy_client/frames.rs",
         "src/iggy_wire/checksum.rs",
+        "src/net/",
+        "src/os/",
+        "src/plugin_host/",
+        "src/shard/driver/",
+        "src/state_dir/",
     ];
     let mut wrong = Vec::new();
-    for file in sources().iter().filter(|file| !DRIVER.iter().any(|d| file.path.starts_with(d))) {
+    for file in sources_in(&["src/"], &DRIVERS) {
         for (line, _) in file.find_any(&["unsafe ", "unsafe{"]) {
-            wrong.push(format!("{}:{line}: unsafe code outside the driver", file.path));
+            wrong.push(format!("{}:{line}: unsafe code outside the drivers", file.path));
         }
     }
     assert_none(&wrong);
@@ -417,6 +446,24 @@ fn the_scanner_sees_code_and_nothing_else() {
     assert_eq!(escape.escapes_through_super(), [1]);
 }
 
+/// The first import in each direction, for every two top-level modules that import each other.
+fn mutual_imports(files: &[Source]) -> Vec<String> {
+    let mut places = BTreeMap::new();
+    for file in files.iter().filter(|file| !file.is_test()) {
+        let Some(module) = file.module() else { continue };
+        for (line, target) in file.imports() {
+            let Some(other) = target.first().filter(|other| **other != module) else { continue };
+            let place = format!("{}:{line}", file.path);
+            places.entry((module.clone(), other.clone())).or_insert(place);
+        }
+    }
+    places
+        .iter()
+        .filter(|((from, to), _)| places.contains_key(&(to.clone(), from.clone())))
+        .map(|((from, to), place)| format!("{place}: `{from}` and `{to}` import each other"))
+        .collect()
+}
+
 /// What a row of the table permits.
 struct Allowed {
     everything: bool,
@@ -425,8 +472,7 @@ struct Allowed {
 
 impl Allowed {
     fn permits(&self, target: &[String]) -> bool {
-        let everything = self.everything && target.first().is_none_or(|first| first != "compat");
-        everything || self.targets.iter().any(|allowed| target.starts_with(allowed))
+        self.everything || self.targets.iter().any(|allowed| target.starts_with(allowed))
     }
 }
 
@@ -482,6 +528,18 @@ fn read(path: &Path) -> String {
 fn sources() -> Vec<Source> {
     let sources: Vec<Source> = rust_files(&["src"]).iter().map(|path| Source::read(path)).collect();
     assert!(sources.len() > 10, "only {} files found: the scan is broken", sources.len());
+    sources
+}
+
+/// The sources whose paths begin with one of `included` and with none of `excepted`. Every entry
+/// must match a file, so that code cannot escape a rule by moving.
+fn sources_in(included: &[&str], excepted: &[&str]) -> Vec<Source> {
+    let mut sources = sources();
+    for start in included.iter().chain(excepted) {
+        assert!(sources.iter().any(|file| file.path.starts_with(start)), "there is no {start}");
+    }
+    let is_in = |file: &Source, list: &[&str]| list.iter().any(|it| file.path.starts_with(it));
+    sources.retain(|file| is_in(file, included) && !is_in(file, excepted));
     sources
 }
 

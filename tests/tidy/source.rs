@@ -21,7 +21,8 @@ impl Source {
         let code = blank(text);
         let lines: Vec<&str> = code.lines().collect();
         let tests = lines.windows(2).position(|pair| {
-            pair[0] == "#[cfg(test)]" && pair[1].starts_with("mod ") && pair[1].ends_with('{')
+            let is_private = pair[1].starts_with("mod ") && pair[1].ends_with('{');
+            pair[0] == "#[cfg(test)]" && (is_private || pair[1] == "pub(crate) mod tests {")
         });
         let shipped = lines[..tests.unwrap_or(lines.len())].join("\n");
         Source { path: path.to_owned(), text: text.to_owned(), shipped }

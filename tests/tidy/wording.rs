@@ -40,9 +40,8 @@ const SEARCHES: [&str; 9] = [
 ];
 
 /// The files that may read such text, each with the reason why rewording cannot affect it.
-const ALLOWED: [(&str, &str); 4] = [
+const ALLOWED: [(&str, &str); 3] = [
     ("src/cli/check.rs", "it avoids printing the same advice twice"),
-    ("src/compat/conn_error.rs", "its prefixes are part of a released type that cannot grow"),
     ("src/fuzz/gateway.rs", "it asserts what a message says, as a test does"),
     ("src/statefile/markers.rs", "it reads what released versions have saved"),
 ];
