@@ -8,7 +8,7 @@ use super::metric_writer::MetricWriter;
 use super::overview::{Overview, SourceOverview};
 use crate::status::advice::AdviceNames;
 use crate::status::dead_letters::{DISCARD, FORGET_EXPIRED, LetterCount, REPLAY, REPLAY_TO};
-use crate::status::outcomes::printable;
+use crate::status::outcomes::excerpt;
 use crate::status::template::AdviceTemplate;
 
 #[derive(Clone, Debug, Serialize)]
@@ -26,7 +26,7 @@ impl DeadLetterReport {
     /// `None` if the source has no dead-letter topic, or until that has been looked up.
     pub fn of(view: &Overview, source: &SourceOverview) -> Option<DeadLetterReport> {
         let (count, member) = group_count(view, source)?;
-        let member = member.map(printable);
+        let member = member.map(excerpt);
         let mut remedies = Vec::new();
         if count.waiting > 0 {
             remedies.extend([REPLAY, REPLAY_TO, DISCARD]);
@@ -43,7 +43,7 @@ impl DeadLetterReport {
             waiting: count.waiting,
             expired: count.expired,
             exact: count.is_exact,
-            error: count.error.as_deref().map(printable),
+            error: count.error.as_deref().map(excerpt),
             member,
             remedies: advice.remedies.iter().map(|remedy| format!("{place}{remedy}")).collect(),
         })

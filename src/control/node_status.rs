@@ -6,7 +6,7 @@ use super::node_findings::SourceClusters;
 use crate::batch::TopicName;
 use crate::iggy_client::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
-use crate::status::outcomes::printable;
+use crate::status::outcomes::excerpt;
 use crate::status::report::{ShardReport, SourceFinding};
 use crate::time::Now;
 
@@ -81,6 +81,6 @@ fn node_status(view: &ClusterView, node: &NodeView) -> NodeStatus {
         is_used: view.in_use.as_ref() == Some(&node.address),
         is_leader: view.leader.as_ref() == Some(&node.address),
         answered_at: node.answered_at.map(|at| at.to_string()),
-        detail: printable(&detail),
+        detail: excerpt(&detail),
     }
 }

@@ -35,7 +35,7 @@ use crate::iggy_wire::build::user_headers;
 use crate::iggy_wire::header_value::HeaderValue;
 use crate::status::advice::{AdviceNames, Advisor, shell_word};
 use crate::status::dead_letters::FORGET_EXPIRED;
-use crate::status::outcomes::printable;
+use crate::status::outcomes::excerpt;
 use crate::time::UnixMicros;
 
 /// What to do with which dead letters.
@@ -282,7 +282,7 @@ fn explain_reason(code: &str) -> Option<&'static str> {
 
 /// A reason code with its explanation, such as `unknown (not on the allowlist)`.
 fn reason_text(code: &str) -> String {
-    explain_reason(code).map_or_else(|| printable(code), |words| format!("{code} ({words})"))
+    explain_reason(code).map_or_else(|| excerpt(code), |words| format!("{code} ({words})"))
 }
 
 /// One field of a [`summary`], for people.
@@ -291,7 +291,7 @@ fn field_text(summary: &Value, key: &str) -> String {
         Value::String(code) if key == "reason" => reason_text(code),
         Value::String(name) if key == "destination" => {
             let (stream, topic) = name.split_once('/').unwrap_or_default();
-            printable(&shown_topic(stream, topic))
+            excerpt(&shown_topic(stream, topic))
         }
         _ if key == "replayed" && summary["discarded"] == true => "discarded".to_owned(),
         value => cell(value),
@@ -301,7 +301,7 @@ fn field_text(summary: &Value, key: &str) -> String {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
-        Value::String(text) => printable(text),
+        Value::String(text) => excerpt(text),
         other => other.to_string(),
     }
 }

@@ -5,6 +5,7 @@
 
 use std::io::Write as _;
 
+use crate::status::advice::escape_where;
 use crate::time::UnixMicros;
 
 /// Prints a result.
@@ -21,15 +22,7 @@ pub fn complain(text: &str) {
 
 /// Escapes terminal control characters, because names come from databases and brokers.
 pub(crate) fn printable(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '\n' | '\t' => shown.push(c),
-            c if c.is_control() => shown.extend(c.escape_default()),
-            c => shown.push(c),
-        }
-    }
-    shown
+    escape_where(text, |c| c.is_control() && !matches!(c, '\n' | '\t'))
 }
 
 /// Formats rows under a header. A column is right-aligned if its first row holds a number.

@@ -279,9 +279,14 @@ pub(crate) fn is_unprintable(c: char) -> bool {
 
 /// `text` with those characters escaped.
 pub(crate) fn escape_unprintable(text: &str) -> String {
+    escape_where(text, is_unprintable)
+}
+
+/// `text` with the characters that `needs_escape` selects written as in a Rust literal.
+pub(crate) fn escape_where(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        match is_unprintable(c) {
+        match needs_escape(c) {
             true => shown.extend(c.escape_default()),
             false => shown.push(c),
         }

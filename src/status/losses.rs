@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::outcomes::printable;
+use super::outcomes::excerpt;
 use super::reason;
 use crate::batch::TopicName;
 use crate::time::UnixMicros;
@@ -92,11 +92,11 @@ impl Loss {
             number: 0,
             kind: LossKind::of(reason),
             reason: reason.to_owned(),
-            subject: printable(subject),
+            subject: excerpt(subject),
             count,
             first_at: now.0,
             last_at: now.0,
-            last_cause: printable(cause),
+            last_cause: excerpt(cause),
             stranded_on: None,
             shared_id: None,
         }
@@ -122,7 +122,7 @@ impl Loss {
         let is_undone = partitions.any(|(topic, partition)| match self.subject.as_str() {
             "" => !is_held(None),
             subject => {
-                subject == printable(&partition_subject(topic, partition)) && !is_held(Some(topic))
+                subject == excerpt(&partition_subject(topic, partition)) && !is_held(Some(topic))
             }
         });
         is_undone.then_some(LedgerChange::Retract(self))
@@ -224,7 +224,7 @@ impl LossLedger {
             && let Some(oldest) = self.losses.iter().position(has_subject)
         {
             let loss = self.losses.remove(oldest);
-            let last_cause = printable(&format!("{}: {}", loss.subject, loss.last_cause));
+            let last_cause = excerpt(&format!("{}: {}", loss.subject, loss.last_cause));
             self.insert(Loss { subject: String::new(), last_cause, ..loss });
         }
     }

@@ -137,7 +137,7 @@ impl Outcomes {
         entry.last_at = now;
         if entry.formatted < CAUSES_PER_SECOND {
             entry.formatted += 1;
-            entry.last_cause = printable(&cause());
+            entry.last_cause = excerpt(&cause());
         }
         if outcome == MessageOutcome::Lost {
             let loss = Loss::new(reason, "", count, &entry.last_cause, now);
@@ -212,7 +212,7 @@ impl Outcomes {
 }
 
 /// The beginning of `text`, with its unprintable characters escaped.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     match text.char_indices().nth(MAX_CAUSE_CHARS) {
         Some((end, _)) => escape_unprintable(&text[..end]) + "…",
         None => escape_unprintable(text),
