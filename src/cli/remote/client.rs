@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use http::Request;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +18,6 @@ use super::transport::{self, Failure, Reply};
 use super::{Error, tls};
 use crate::cli::Exit;
 use crate::http_client::USER_AGENT;
-use crate::ingest::poller::io::percent_encoded;
 use crate::net::tls::Trust;
 use crate::status::reload::ReloadReport;
 
@@ -233,5 +233,6 @@ impl DaemonClient {
 
 /// One segment of a URL's path.
 fn segment(text: &str) -> String {
-    percent_encoded(text, b"-_")
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+    utf8_percent_encode(text, ENCODED).to_string()
 }

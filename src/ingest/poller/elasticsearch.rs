@@ -11,13 +11,14 @@
 //! A search that times out or lacks a shard is discarded and retried. A message id is a hash of the
 //! source's name, and of the document's index, id and content.
 
+use percent_encoding::utf8_percent_encode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use twox_hash::XxHash3_128;
 
 use super::dialect::{BadRow, Cause, Dialect, IsSent, Page, Place, Row, Span, bad_reply, quoted};
-use super::io::{NAME_SIGNS, Query, percent_encoded};
+use super::io::{ENCODED, Query};
 use crate::config::SearchPlan;
 use crate::ingest::cursor::Entry;
 use crate::ingest::source::SourceError;
@@ -116,7 +117,7 @@ impl Search {
         let filter = format!("[{}{}]", self.plan.query, range.unwrap_or_default());
         let flags = "allow_partial_search_results=false&allow_no_indices=false";
         Query {
-            path: format!("/{}/_search?{flags}", percent_encoded(&self.plan.index, NAME_SIGNS)),
+            path: format!("/{}/_search?{flags}", utf8_percent_encode(&self.plan.index, ENCODED)),
             accept: "application/json",
             body: format!(r#"{{{options},"query":{{"bool":{{"filter":{filter}}}}}}}"#),
         }

@@ -16,12 +16,13 @@ use std::collections::HashMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::utf8_percent_encode;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use twox_hash::XxHash3_128;
 
 use super::dialect::{BadRow, Cause, Dialect, IsSent, Page, Place, Row, Span, quoted};
-use super::io::{NAME_SIGNS, Query, percent_encoded};
+use super::io::{ENCODED, Query};
 use crate::config::{CellFormat, InfluxPlan, InfluxVersion};
 use crate::fanout::writer::PayloadDefect;
 use crate::ingest::cursor::Entry;
@@ -89,7 +90,7 @@ impl Influx {
         let (path, accept, body) = match self.plan.version {
             InfluxVersion::V2 => {
                 let path =
-                    format!("/api/v2/query?org={}", percent_encoded(&self.plan.scope, NAME_SIGNS));
+                    format!("/api/v2/query?org={}", utf8_percent_encode(&self.plan.scope, ENCODED));
                 let dialect = json!({ "annotations": ["datatype", "group", "default"] });
                 (path, "application/csv", json!({ "query": query, "dialect": dialect }))
             }

@@ -1,6 +1,8 @@
 //! The HTTP request that a polling source gives to its worker thread, and the answer that it gets
 //! back. Only one request is outstanding at a time.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
+
 /// A POST of JSON to the configured server.
 #[derive(Debug)]
 pub(crate) struct Query {
@@ -23,14 +25,6 @@ pub(crate) enum Answer {
     Failed(String),
 }
 
-/// The signs that a name keeps in a URL. An index pattern needs its commas and asterisks.
-pub(super) const NAME_SIGNS: &[u8] = b"-._~,*";
-
-/// Percent-encodes every byte apart from letters, digits and `kept`.
-pub(crate) fn percent_encoded(text: &str, kept: &[u8]) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || kept.contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
-}
+/// The bytes of a name that are encoded in a URL. An index pattern needs its commas and asterisks.
+pub(super) const ENCODED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b',').remove(b'*');
