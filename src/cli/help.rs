@@ -3,6 +3,7 @@
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use textwrap::{Options, WordSplitter};
 
 /// The width to which the list of commands is wrapped.
 const WIDTH: usize = 80;
@@ -173,16 +174,8 @@ fn find<'c>(program: &'c Command, words: &str) -> Option<&'c Command> {
 /// Wraps a description into the column beside the names.
 fn wrapped(about: &str) -> String {
     let indent = 2 + NAME_WIDTH;
-    let mut lines: Vec<String> = Vec::new();
-    for word in about.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if indent + line.len() + 1 + word.len() <= WIDTH => {
-                line.extend([" ", word]);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines.join(&format!("\n{}", " ".repeat(indent)))
+    let options = Options::new(WIDTH - indent).word_splitter(WordSplitter::NoHyphenation);
+    textwrap::wrap(about, options).join(&format!("\n{}", " ".repeat(indent)))
 }
 
 /// `words` is the name of the command after `tidegate`.
