@@ -53,7 +53,7 @@ impl Pace {
         waiter: &ConditionWaiter,
     ) -> Result<Latencies, BenchError> {
         let mut destination = upstream.destination()?;
-        let mut side = Side::start_with(who, upstream, &destination, setting, overrides)?;
+        let mut side = Side::start(who, upstream, &destination, setting, overrides)?;
         // One message through every partition shows that the copier is running.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, text_report};
 use super::pace::{Latencies, histogram};
-use super::relay::{CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream};
+use super::relay::{Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream};
 use super::wait::ConditionWaiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
 use crate::bench::scratch::Scratch;
@@ -121,12 +121,11 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<SaveRun> {
 /// Runs [`saves`] while a mirror copies; fails if the mirror made no progress.
 fn under_load(args: &CommitArgs, waiter: &ConditionWaiter) -> Result<SaveRun, BenchError> {
     let setting = Setting { shape: LOAD, ..Setting::usual() };
-    let mut upstream = Upstream::open(LOAD, None, Duration::ZERO)?;
+    let mut upstream = Upstream::open_on(Brokers::default(), LOAD)?;
     upstream.fill(AHEAD)?;
     let mut destination = upstream.destination()?;
     let overrides = Overrides::shards(&setting);
-    let mut side =
-        Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
+    let mut side = Side::start(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
     let mut copied = || Ok::<u64, BenchError>(destination.acked()?.messages);
     side.until(waiter, "the mirror to copy", || Ok(copied()? > 0))?;
     let (result, before, after) = std::thread::scope(|scope| {

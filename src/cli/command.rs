@@ -167,6 +167,6 @@ fn serve(level: Option<&str>, args: &run::DaemonArgs) -> Exit {
     }
 }
 
-pub(crate) fn log_level(filter: &str) -> Result<String, String> {
+fn log_level(filter: &str) -> Result<String, String> {
     config::check_log_level(filter).map(|()| filter.to_owned())
 }

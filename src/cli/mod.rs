@@ -7,8 +7,8 @@
 
 #[cfg(test)]
 mod advice_tests;
-pub(crate) mod check;
-pub(crate) mod command;
+mod check;
+mod command;
 mod config_command;
 mod confirm;
 mod cutover;
@@ -19,7 +19,7 @@ mod help;
 mod iggy_connectors;
 pub(crate) mod log;
 mod log_queue;
-pub(crate) mod loopback;
+mod loopback;
 mod manual;
 #[cfg(test)]
 mod manual_tests;
@@ -29,11 +29,11 @@ mod plan;
 mod plugin;
 mod prune;
 mod remote;
-pub(crate) mod report;
-pub(crate) mod route;
-pub(crate) mod run;
+mod report;
+mod route;
+mod run;
 mod source_argument;
-pub(crate) mod state;
+mod state;
 mod tail;
 mod verify;
 
@@ -44,7 +44,7 @@ use std::process::ExitCode;
 pub(crate) use remote::parse_admin_address;
 
 use self::command::command_line;
-pub use crate::ops::exit::Exit;
+use crate::ops::exit::Exit;
 
 /// Runs the process's command line.
 pub fn main() -> ExitCode {

@@ -101,7 +101,6 @@ fn explain(config: &Config, args: &ExplainArgs) -> Result<String, (Exit, String)
         headers: args.header.iter().cloned().collect(),
         operation: SAMPLE_OPERATIONS.into_iter().find(is_given),
         from: args.from.clone(),
-        ..Sample::default()
     };
     let sample = sample.fit(&source.delivery).map_err(|error| {
         let wanted =

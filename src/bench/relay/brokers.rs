@@ -133,22 +133,13 @@ impl Upstream {
     /// Name of the upstream topic.
     pub const TOPIC: &str = "messages";
 
-    /// Starts a broker, or connects to the servers, and creates the topic.
-    pub fn open(
-        shape: Shape,
-        real: Option<(ServerLogin, ServerLogin)>,
-        round_trip: Duration,
-    ) -> Result<Upstream, BenchError> {
-        let real = real.map(ClusterPair::of_logins).transpose()?;
-        Upstream::open_across(None, Brokers::default(), shape, real, round_trip)
-    }
-
     /// Opens an upstream on a built-in broker without delay.
     pub(crate) fn open_on(brokers: Brokers, shape: Shape) -> Result<Upstream, BenchError> {
         Upstream::open_across(None, brokers, shape, None, Duration::ZERO)
     }
 
-    /// The same with the servers at the sites of a link.
+    /// Starts a broker, or connects to the servers, and creates the topic. With a link, the servers
+    /// are at its sites.
     pub(super) fn open_across(
         link: Option<Arc<EmulatedLink>>,
         brokers: Brokers,
@@ -178,11 +169,6 @@ impl Upstream {
             link,
         };
         upstream.with_topics(1)
-    }
-
-    /// A broker in this process with several topics.
-    pub fn open_topics(shape: Shape, topics: u32) -> Result<Upstream, BenchError> {
-        Upstream::open(shape, None, Duration::ZERO)?.with_topics(topics)
     }
 
     /// Adds topics of the same shape, until there are this many.
@@ -534,7 +520,7 @@ mod tests {
     #[test]
     fn a_mirror_of_everything_leaves_out_the_stream_of_a_benchmark() {
         let shape = Shape { size: 1, record: 1, partitions: 1 };
-        let upstream = Upstream::open(shape, None, Duration::ZERO).unwrap();
+        let upstream = Upstream::open_on(Brokers::default(), shape).unwrap();
         let matches = |pattern| NamePattern::new(pattern).matches(upstream.stream());
         assert_eq!(["*", "tide*", "tidegate-bench-*"].map(matches), [false, false, true]);
         assert!(NamePattern::new("*").matches("tidegate-bench-results"));
@@ -543,7 +529,7 @@ mod tests {
     #[test]
     fn messages_are_spread_over_partitions_and_a_fill_adds_what_is_missing() {
         let shape = Shape { size: 100, record: 10, partitions: 3 };
-        let mut upstream = Upstream::open(shape, None, Duration::ZERO).unwrap();
+        let mut upstream = Upstream::open_on(Brokers::default(), shape).unwrap();
         assert_eq!(upstream.fill(45).unwrap(), 50);
         assert_eq!(upstream.fill(70).unwrap(), 70);
         assert_eq!(upstream.fill(20).unwrap(), 70, "never fewer");
@@ -560,7 +546,9 @@ mod tests {
         let brokers = [(); 2].map(|()| Server::start(ServerOptions::default()).unwrap());
         let at = |n: usize| ServerLogin::local(brokers[n].address());
         let real = Some((at(0), at(1)));
-        let mut upstream = Upstream::open(shape, real, Duration::ZERO).unwrap();
+        let real = real.map(ClusterPair::of_logins).transpose().unwrap();
+        let mut upstream =
+            Upstream::open_across(None, Brokers::default(), shape, real, Duration::ZERO).unwrap();
         assert_eq!(upstream.fill(16).unwrap(), 16);
         let stream = upstream.stream().to_owned();
         let control = brokers[0].control();

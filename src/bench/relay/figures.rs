@@ -234,11 +234,6 @@ impl RelayFigures {
     }
 }
 
-/// A warning if there are too few runs to quote a figure.
-pub fn few(runs: usize) -> Option<String> {
-    RunCount::from(runs).warning()
-}
-
 impl SideRuns {
     fn spread(&self, of: impl Fn(&RelayRun) -> f64) -> Spread {
         Spread::of(self.runs.iter().map(of))

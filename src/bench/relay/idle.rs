@@ -90,8 +90,7 @@ fn measure(args: &IdleArgs, waiter: &ConditionWaiter) -> Result<(f64, u64), Benc
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     // A partition that discarded its only message would look purged, and the mirror would stop.
     let mut destination = upstream.storing_destination()?;
-    let mut side =
-        Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
+    let mut side = Side::start(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
     let what = "one message of every partition";
     side.until(waiter, what, || Ok(destination.acked()?.messages >= expected))?;
     side.rest(waiter, SETTLE)?;

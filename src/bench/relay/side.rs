@@ -97,18 +97,8 @@ pub struct Side {
 }
 
 impl Side {
-    /// Starts a copier from `upstream` to `destination`.
-    pub fn start(
-        who: CopierKind,
-        upstream: &Upstream,
-        destination: &Destination,
-        setting: &Setting,
-    ) -> Result<Side, BenchError> {
-        Side::start_with(who, upstream, destination, setting, Overrides::all(setting))
-    }
-
-    /// The same, but the daemon is sized by `overrides` instead of `setting`.
-    pub(crate) fn start_with(
+    /// Starts a copier from `upstream` to `destination`. `overrides` sizes the daemon.
+    pub(crate) fn start(
         who: CopierKind,
         upstream: &Upstream,
         destination: &Destination,
@@ -316,6 +306,7 @@ fn config(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::relay::Brokers;
     use crate::config::{self, SystemSecrets};
 
     #[test]
@@ -329,7 +320,7 @@ mod tests {
                 state_interval: Some(Duration::from_secs(3_600)),
                 sync: None,
             };
-            let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO).unwrap();
+            let upstream = Upstream::open_on(Brokers::default(), setting.shape.clone()).unwrap();
             let destination = upstream.destination().unwrap();
             let overrides = Overrides::all(&setting);
             let text = config(&upstream, &destination, &setting, overrides, Path::new("/tmp"));
@@ -344,7 +335,7 @@ mod tests {
     #[test]
     fn without_overrides_the_configuration_tunes_nothing() {
         let setting = Setting::usual();
-        let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO).unwrap();
+        let upstream = Upstream::open_on(Brokers::default(), setting.shape.clone()).unwrap();
         let destination = upstream.destination().unwrap();
         let text = config(&upstream, &destination, &setting, Overrides::default(), Path::new("/"));
         let file: toml::Table = text.parse().unwrap();

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::brokers::Upstream;
 use super::figures::RelayRun;
 use super::side::{CopierKind, Overrides, Side};
-use super::{Bench, RUNS_WORTH, Setting, Shape};
+use super::{Bench, Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::wait::ConditionWaiter;
@@ -132,7 +132,7 @@ fn turns(
             round_trip: if is_far { ROUND_TRIP } else { Duration::ZERO },
             ..Bench::new(setting, args.messages, waiter)
         };
-        bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))
+        bench.upstream(Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))
     };
     let mut easy = easy.map(filled).transpose()?;
     let mut strained = filled(strained)?;
@@ -173,13 +173,12 @@ fn compared(strain: Strain, easy: &[RelayRun], strained: &[RelayRun]) -> StrainF
 fn stalled(args: &StrainArgs, waiter: &ConditionWaiter) -> Result<StrainFigures, BenchError> {
     let setting = setting(STALLED_PARTITIONS, RECORD);
     let overrides = Overrides { max_batch_bytes: None, ..Overrides::all(&setting) };
-    let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
+    let mut upstream = Upstream::open_on(Brokers::default(), setting.shape.clone())?;
     let expected = upstream.fill(args.messages)?;
     let mut peaks = Vec::new();
     for _ in 0..args.runs {
         let mut destination = upstream.destination()?;
-        let mut side =
-            Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
+        let mut side = Side::start(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
         let first = expected / 8;
         side.until(waiter, "the copy", || Ok(destination.acked()?.messages >= first))?;
         destination.stand_still(true);

@@ -163,8 +163,7 @@ impl<'a> Standby<'a> {
         let overrides = Overrides::default();
         let launched_at = now();
         let Standby { upstream, destination, .. } = &self;
-        let mut daemon =
-            Side::start_with(CopierKind::Ours, upstream, destination, &setting, overrides)?;
+        let mut daemon = Side::start(CopierKind::Ours, upstream, destination, &setting, overrides)?;
         let first_start = self.seconds_until_copied(&mut daemon, launched_at)?;
         let restart = self.restart(&mut daemon, false)?;
         let crash = self.restart(&mut daemon, true)?;
