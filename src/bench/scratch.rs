@@ -5,12 +5,14 @@
 use std::fs;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
 
 /// A private directory with a subdirectory for state files, removed on drop.
 #[derive(Debug)]
-pub struct Scratch(PathBuf);
+pub struct Scratch(TempDir);
 
 impl Scratch {
     /// Creates `tidegate-<what>-…` in the system's temporary directory.
@@ -20,37 +22,31 @@ impl Scratch {
 
     /// Like [`Scratch::create`], in `place`.
     pub fn create_in(place: &Path, what: &str) -> io::Result<Scratch> {
-        let name = format!("tidegate-{what}-{}-{:08x}", std::process::id(), fastrand::u32(..));
-        let dir = Scratch(place.join(name));
-        for path in [dir.path(), &dir.state_dir()] {
-            fs::DirBuilder::new().mode(0o700).create(path)?;
-        }
+        let dir = tempfile::Builder::new()
+            .prefix(&format!("tidegate-{what}-"))
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir_in(place)
+            .map(Scratch)?;
+        fs::DirBuilder::new().mode(0o700).create(dir.state_dir())?;
         Ok(dir)
     }
 
     /// The directory.
     pub fn path(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 
     /// The directory for state files.
     pub fn state_dir(&self) -> PathBuf {
-        self.0.join("state")
+        self.path().join("state")
     }
 
     /// Creates a file that only its owner can read, for text that holds a password.
     pub(crate) fn write_private(&self, name: &str, text: &str) -> io::Result<PathBuf> {
-        let path = self.0.join(name);
+        let path = self.path().join(name);
         let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         file.write_all(text.as_bytes())?;
         Ok(path)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // A leftover in a temporary directory does no harm.
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
