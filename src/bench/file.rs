@@ -18,7 +18,7 @@ use serde_json::json;
 use super::client::ServerLogin;
 use super::error::BenchError;
 use super::figures::{Figure, MIB, report_runs};
-use super::process::{Process, daemon_command};
+use super::home::DaemonHome;
 use super::route::{self, AckingDestination};
 use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
@@ -105,7 +105,7 @@ fn write_lines(path: &Path, args: &FileArgs) -> io::Result<()> {
 
 fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRound, BenchError> {
     let broker = start_broker(true)?;
-    let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
+    let dir = DaemonHome::create("bench-run")?;
     let quoted = |path: PathBuf| toml::Value::from(path.display().to_string());
     let glob = glob::Pattern::escape(&path.display().to_string());
     let text = format!(
@@ -122,9 +122,8 @@ fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRoun
     let line_cpu = in_one_thread(&config.routed[0], lines)?;
 
     let started = Instant::now();
-    let file = dir.write_private("tidegate.toml", &text);
-    let daemon = file.and_then(|file| daemon_command(&file)).and_then(Process::spawn);
-    let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
+    dir.configure(&text)?;
+    let mut daemon = dir.start_daemon()?;
     let is_done = || Ok(broker.control().acked().messages >= lines);
     waiter.while_running(&format!("{lines} acked lines"), WHO, &mut daemon, is_done)?;
     let elapsed = started.elapsed();

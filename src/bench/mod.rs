@@ -2,7 +2,7 @@
 //! anyone can reproduce its figures. Most alternate runs of Tidegate with runs of a *peer*, which
 //! is another program that does comparable work. The two are the *sides* of the comparison.
 //!
-//! `tidegate demo` also uses the helpers [`process`], [`scratch`], [`wait`] and [`error`].
+//! `tidegate demo` also uses the helpers [`process`], [`home`], [`wait`] and [`error`].
 
 pub mod capture;
 pub(crate) mod client;
@@ -15,6 +15,7 @@ mod file;
 mod flags;
 mod header;
 pub(crate) mod help;
+pub(crate) mod home;
 pub mod hop;
 mod http;
 mod latency;
@@ -163,7 +164,7 @@ fn name_of(value: impl ValueEnum) -> Option<String> {
 }
 
 /// Starts a built-in broker. With `discard`, it acks messages without storing them.
-fn start_broker(discard: bool) -> Result<Server, BenchError> {
+pub(crate) fn start_broker(discard: bool) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
     Server::start(options).map_err(BenchError::machine("a broker"))
 }

@@ -12,10 +12,10 @@ use super::client::ServerLogin;
 use super::drain::now;
 use super::error::BenchError;
 use super::figures::{Spread, json_report, rounded, text_report};
-use super::process::{Process, daemon_command};
+use super::home::DaemonHome;
+use super::process::Process;
 use super::procfs::{self, ThreadTime};
 use super::relay::RUNS_WORTH;
-use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
 use super::{flags, machine, plain_message, start_broker};
 use crate::loopback::{Fault, Message, Scope, Server, Times};
@@ -140,7 +140,7 @@ struct MirrorTestbed {
     producer: UpstreamProducer,
     down: Server,
     // Dropped after the process.
-    _dir: Scratch,
+    _dir: DaemonHome,
 }
 
 impl MirrorTestbed {
@@ -151,7 +151,7 @@ impl MirrorTestbed {
         waiter: &ConditionWaiter,
     ) -> Result<MirrorTestbed, BenchError> {
         let (up, down) = (broker(case, false)?, broker(case, true)?);
-        let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
+        let dir = DaemonHome::create("bench-run")?;
         let config = format!(
             "[daemon]\nstate_dir = {}\nshards = {SHARDS}\n{}{}[sources.bench]\nkind = \"iggy\"\n\
              from = \"up\"\nto = \"down\"\n\
@@ -162,9 +162,8 @@ impl MirrorTestbed {
         );
         let producer = UpstreamProducer::new(up, hot, case.rate);
         (0..PARTITIONS).try_for_each(|partition| producer.write_one(partition))?;
-        let file = dir.write_private("tidegate.toml", &config);
-        let daemon = file.and_then(|file| daemon_command(&file)).and_then(Process::spawn);
-        let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
+        dir.configure(&config)?;
+        let mut daemon = dir.start_daemon()?;
         let is_running = || Ok(down.control().acked().messages >= u64::from(PARTITIONS));
         waiter.while_running("the first messages", WHO, &mut daemon, is_running)?;
         Ok(MirrorTestbed { daemon, producer, down, _dir: dir })

@@ -155,13 +155,6 @@ impl Process {
     }
 }
 
-/// `tidegate run` with this configuration file.
-pub(crate) fn daemon_command(config: &Path) -> io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg("run").arg("--config").arg(config);
-    Ok(command)
-}
-
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();

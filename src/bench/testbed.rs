@@ -14,8 +14,8 @@ use super::procfs;
 use super::session::SqlSession;
 use super::wait::ConditionWaiter;
 use super::workload::{DESTINATIONS, Workload};
-use crate::bench::process::{Ended, Process, daemon_command};
-use crate::bench::scratch::Scratch;
+use crate::bench::home::DaemonHome;
+use crate::bench::process::{Ended, Process};
 
 /// The daemon in error messages.
 pub const WHO: &str = "tidegate run";
@@ -129,7 +129,7 @@ pub struct CaptureDaemon {
     pub destination: BenchDestination,
     pub process: Process,
     // Dropped after the process.
-    _dir: Scratch,
+    _dir: DaemonHome,
 }
 
 impl CaptureDaemon {
@@ -140,21 +140,17 @@ impl CaptureDaemon {
         each: bool,
     ) -> Result<CaptureDaemon, BenchError> {
         let cluster = &testbed.cluster;
-        let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
+        let dir = DaemonHome::create("bench-run")?;
         let destination =
             BenchDestination::open(testbed.sink, dir.path(), each, input == RowInput::Snapshot)?;
         let server = cluster.address();
         let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
         let text =
             config(&connection, cluster.password(), destination.address(), input, &dir.state_dir());
-        let file = dir.write_private("tidegate.toml", &text);
-        let file = file.map_err(BenchError::machine("a configuration file"))?;
-        let start = || {
-            let mut command = daemon_command(&file)?;
-            destination.arguments(&mut command, each);
-            Process::spawn(command)
-        };
-        let process = start().map_err(BenchError::machine(WHO))?;
+        dir.configure(&text)?;
+        let mut command = dir.command()?;
+        destination.arguments(&mut command, each);
+        let process = Process::spawn(command).map_err(BenchError::machine(WHO))?;
         Ok(CaptureDaemon { destination, process, _dir: dir })
     }
 

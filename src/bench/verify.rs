@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::client::ServerLogin;
 use super::error::BenchError;
 use super::figures::{Figure, MIB, report_runs};
-use super::process::{Process, daemon_command};
-use super::scratch::Scratch;
+use super::home::DaemonHome;
+use super::process::Process;
 use super::wait::ConditionWaiter;
 use super::{flags, procfs, start_broker};
 use crate::loopback::{Control, Message, Server};
@@ -131,7 +131,7 @@ fn measure(
     waiter: &ConditionWaiter,
 ) -> Result<VerifyRun, BenchError> {
     let down = start_broker(false)?;
-    let dir = Scratch::create("bench-verify").map_err(BenchError::machine("a directory"))?;
+    let dir = DaemonHome::create("bench-verify")?;
     let include = |number| format!("{{ stream = \"{STREAM}\", topic = \"t{number}\" }},\n");
     let text = format!(
         "[daemon]\nstate_dir = {}\n\n{}\n{}\n\
@@ -141,8 +141,7 @@ fn measure(
         ServerLogin::local(down.address()).config_table("down"),
         (0..topics).map(include).collect::<String>(),
     );
-    let file = dir.write_private("tidegate.toml", &text);
-    let file = file.map_err(BenchError::machine("a configuration file"))?;
+    dir.configure(&text)?;
     let pass = |elapsed: Duration, cpu: Duration, peak: u64| ProcessCost {
         rate: messages as f64 / elapsed.as_secs_f64(),
         cpu: cpu.as_secs_f64() * 1e6 / messages as f64,
@@ -150,8 +149,7 @@ fn measure(
     };
 
     let started = Instant::now();
-    let daemon = daemon_command(&file).and_then(Process::spawn);
-    let mut daemon = daemon.map_err(BenchError::machine(MIRROR))?;
+    let mut daemon = dir.start_daemon()?;
     let is_done = || Ok(down.control().acked().messages >= messages);
     waiter.while_running(&format!("{messages} acked messages"), MIRROR, &mut daemon, is_done)?;
     let elapsed = started.elapsed();
@@ -159,7 +157,7 @@ fn measure(
     let mirror = pass(elapsed, daemon.stop(MIRROR, "an orderly stop")?.cpu, peak);
 
     let mut command = Command::new(std::env::current_exe().map_err(BenchError::machine(VERIFY))?);
-    command.args(["verify", "--json", "--config"]).arg(&file);
+    command.args(["verify", "--json", "--config"]).arg(dir.config_file());
     let started = Instant::now();
     let mut peak = 0;
     let mut process = Process::spawn(command).map_err(BenchError::machine(VERIFY))?;

@@ -4,13 +4,13 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use super::client::ServerLogin;
 use super::error::BenchError;
-use super::process::{Process, daemon_command};
-use super::scratch::{Scratch, free_port};
+use super::home::DaemonHome;
+use super::process::Process;
+use super::scratch::free_port;
 use super::wait::ConditionWaiter;
 use crate::loopback::{Control, Server, ServerOptions};
 
@@ -31,16 +31,15 @@ const REPLY_LIMIT: Duration = Duration::from_secs(30);
 pub struct WebhookTestbed {
     pub listen: SocketAddr,
     token: String,
-    config: PathBuf,
     broker: Server,
-    _dir: Scratch,
+    dir: DaemonHome,
 }
 
 impl WebhookTestbed {
     /// `keys` are further lines of the source's table.
     pub fn build(broker: ServerOptions, keys: &str) -> Result<WebhookTestbed, BenchError> {
         let broker = Server::start(broker).map_err(BenchError::machine("a broker"))?;
-        let dir = Scratch::create("webhooks").map_err(BenchError::machine("a directory"))?;
+        let dir = DaemonHome::create("webhooks")?;
         let listen = free_port().map_err(BenchError::machine("a free port"))?;
         let token = format!("{:032x}", fastrand::u128(..));
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
@@ -51,9 +50,8 @@ impl WebhookTestbed {
              path = \"/events\"\ntoken = \"{token}\"\n{keys}\n\n{}",
             route_tables("hooks")
         );
-        let config = dir.write_private("tidegate.toml", &text);
-        let config = config.map_err(BenchError::machine("a configuration file"))?;
-        Ok(WebhookTestbed { listen, token, config, broker, _dir: dir })
+        dir.configure(&text)?;
+        Ok(WebhookTestbed { listen, token, broker, dir })
     }
 
     pub fn broker(&self) -> Control {
@@ -62,8 +60,7 @@ impl WebhookTestbed {
 
     /// Starts a daemon, and waits until its source takes requests.
     pub fn start_daemon(&self, waiter: &ConditionWaiter) -> Result<Process, BenchError> {
-        let daemon = daemon_command(&self.config).and_then(Process::spawn);
-        let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
+        let mut daemon = self.dir.start_daemon()?;
         // A running source answers 400 to a body of blank lines, and sends nothing.
         let probe = self.request("Content-Type: application/x-ndjson\r\n", "\n");
         let ask = || {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{Exit, log_queue};
 use crate::config::{ConfigError, ConfigErrors};
 use crate::ops::exit::{CommandError, CommandFailure};
-pub use crate::ops::finding::Class;
+use crate::ops::finding::Class;
 use crate::ops::text::printable;
 pub use crate::ops::text::{complain, out, table, utc};
 

@@ -13,7 +13,6 @@
 mod clients;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -25,11 +24,12 @@ use super::summary::grouped;
 use super::testbed::{SETTLE, STREAM, TOPIC};
 use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
-use crate::bench::process::{Process, daemon_command};
-use crate::bench::progress;
-use crate::bench::scratch::{Scratch, free_port};
+use crate::bench::home::DaemonHome;
+use crate::bench::process::Process;
+use crate::bench::scratch::free_port;
 use crate::bench::wait::ConditionWaiter;
-use crate::loopback::{Control, Crash, Server, ServerOptions};
+use crate::bench::{progress, start_broker};
+use crate::loopback::{Control, Crash, Server};
 use crate::ops::text::out;
 
 /// All waits together.
@@ -64,25 +64,23 @@ struct FailoverScenario {
     is_json: bool,
     waiter: ConditionWaiter,
     daemon: Process,
-    config: PathBuf,
     east: Control,
     west: Control,
     clients: Clients,
     outcome: FailoverOutcome,
-    _kept: (Scratch, [Server; 2]),
+    dir: DaemonHome,
+    _servers: [Server; 2],
 }
 
 impl FailoverScenario {
     fn start(is_json: bool) -> Result<FailoverScenario, BenchError> {
         let waiter = ConditionWaiter::for_demo(TIME_LIMIT)?;
-        let failed = BenchError::machine("cannot set up the demonstration");
-        let broker = || Server::start(ServerOptions::default()).map_err(&failed);
-        let servers = [broker()?, broker()?];
-        let dir = Scratch::create("demo").map_err(&failed)?;
+        let servers = [start_broker(false)?, start_broker(false)?];
+        let dir = DaemonHome::create("demo")?;
         let [east, west] = servers.each_ref().map(Server::control);
         east.create_topic(STREAM, TOPIC, PARTITIONS);
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
-        let admin = free_port().map_err(&failed)?;
+        let admin = free_port().map_err(BenchError::machine("no free port"))?;
         let token = fastrand::u128(..);
         let [from, to] = [("east", &east), ("west", &west)]
             .map(|(name, broker)| ServerLogin::local(broker.address()).config_table(name));
@@ -94,21 +92,17 @@ impl FailoverScenario {
              include = [{{ stream = \"*\", topic = \"*\" }}]\nretry_interval = \"100ms\"\n\
              sync_consumer_offsets = true\nconsumer_offsets_interval = \"1s\"\n"
         );
-        let config = dir.write_private("tidegate.toml", &text).map_err(&failed)?;
-        let daemon = daemon_command(&config).and_then(Process::spawn).map_err(&failed)?;
-        let clients = Clients::default();
-        let outcome = FailoverOutcome::default();
-        let _kept = (dir, servers);
+        dir.configure(&text)?;
         Ok(FailoverScenario {
             is_json,
             waiter,
-            daemon,
-            config,
+            daemon: dir.start_daemon()?,
             east,
             west,
-            clients,
-            outcome,
-            _kept,
+            clients: Clients::default(),
+            outcome: FailoverOutcome::default(),
+            dir,
+            _servers: servers,
         })
     }
 
@@ -205,7 +199,11 @@ impl FailoverScenario {
         self.say(&format!("  $ tidegate {arguments}"));
         let failed = BenchError::machine("cannot run a command");
         let mut command = Command::new(std::env::current_exe().map_err(&failed)?);
-        command.args(arguments.split(' ')).arg("--json").arg("--config").arg(&self.config);
+        command
+            .args(arguments.split(' '))
+            .arg("--json")
+            .arg("--config")
+            .arg(self.dir.config_file());
         let mut process = Process::spawn(command).map_err(&failed)?;
         let what = "a command";
         let has_ended = || Ok(process.try_wait().is_some());

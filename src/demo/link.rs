@@ -24,11 +24,12 @@ use super::throttle::ThrottledLink;
 use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
 use crate::bench::events::EventGenerator;
-use crate::bench::process::{Process, daemon_command};
-use crate::bench::progress;
-use crate::bench::scratch::{Scratch, free_port};
+use crate::bench::home::DaemonHome;
+use crate::bench::process::Process;
+use crate::bench::scratch::free_port;
 use crate::bench::wait::ConditionWaiter;
-use crate::loopback::{Control, Message, Server, ServerOptions};
+use crate::bench::{progress, start_broker};
+use crate::loopback::{Control, Message, Server};
 use crate::ops::text::{out, table};
 use crate::os::clock;
 
@@ -73,7 +74,7 @@ pub(super) fn run(args: &LinkArgs) -> Result<bool, BenchError> {
 fn perform(args: &LinkArgs) -> Result<LinkOutcome, BenchError> {
     let link_time = u64::from(args.events) * BITS_PER_EVENT / u64::from(args.mbit);
     let waiter = ConditionWaiter::for_demo(TIME_LIMIT + Duration::from_micros(link_time))?;
-    let upstream = start_broker()?;
+    let upstream = start_broker(false)?;
     let payload_bytes = write_events(&upstream.control(), args.events, &waiter)?;
     let events = grouped(args.events.into());
     let mbit = args.mbit;
@@ -84,18 +85,14 @@ fn perform(args: &LinkArgs) -> Result<LinkOutcome, BenchError> {
     );
     let scenario = LinkScenario { args, waiter, upstream };
     progress(args.json, "mirroring without a gateway".to_owned());
-    let direct = scenario.mirror(&start_broker()?, None)?;
+    let direct = scenario.mirror(&start_broker(false)?, None)?;
     progress(args.json, "mirroring through a gateway".to_owned());
-    let destination = start_broker()?;
+    let destination = start_broker(false)?;
     let (mut gateway, address) = scenario.start_gateway(destination.address())?;
     let packed = scenario.mirror(&destination, Some(address));
     // If the gateway has failed, that explains a failure of the mirror.
     gateway.stop(GATEWAY, ORDERLY_STOP)?;
     Ok(LinkOutcome { mbit, direct, packed: packed? })
-}
-
-fn start_broker() -> Result<Server, BenchError> {
-    Server::start(ServerOptions::default()).map_err(BenchError::machine("cannot start a broker"))
 }
 
 /// Creates the topic and fills it. Returns the bytes of all payloads.
@@ -159,14 +156,10 @@ impl LinkScenario<'_> {
                 format!("{table}gateway = \"{}\"\n", link.address())
             }
         };
-        let dir = Scratch::create("demo")
-            .map_err(BenchError::machine("cannot make a temporary directory"))?;
-        let config = dir
-            .write_private("tidegate.toml", &self.config(&dir, &far_cluster))
-            .map_err(BenchError::machine("cannot write the configuration"))?;
+        let dir = DaemonHome::create("demo")?;
+        dir.configure(&self.config(&dir, &far_cluster))?;
         let begun = Instant::now();
-        let mirror = daemon_command(&config).and_then(Process::spawn);
-        let mut mirror = mirror.map_err(BenchError::machine("cannot start the mirror"))?;
+        let mut mirror = dir.start_daemon()?;
         let copy = destination.control();
         let all = u64::from(self.args.events);
         let end = |partition| copy.end(STREAM, TOPIC, partition).unwrap_or(0);
@@ -180,7 +173,7 @@ impl LinkScenario<'_> {
         Ok(LinkRun { elapsed, link_bytes, report })
     }
 
-    fn config(&self, dir: &Scratch, far_cluster: &str) -> String {
+    fn config(&self, dir: &DaemonHome, far_cluster: &str) -> String {
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
         let near_cluster = ServerLogin::local(self.upstream.address()).config_table("near");
         format!(

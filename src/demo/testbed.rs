@@ -13,10 +13,12 @@ use super::compare::{Report, Seen, compare};
 use super::workload::Workload;
 use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
-use crate::bench::process::{Process, daemon_command};
-use crate::bench::scratch::{Scratch, free_port};
+use crate::bench::home::DaemonHome;
+use crate::bench::process::Process;
+use crate::bench::scratch::free_port;
+use crate::bench::start_broker;
 use crate::bench::wait::ConditionWaiter;
-use crate::loopback::{Control, ControlError, Server, ServerOptions};
+use crate::loopback::{Control, ControlError, Server};
 use crate::os::clock;
 
 /// Stream of the mirrored topic.
@@ -24,7 +26,6 @@ pub const STREAM: &str = "demo";
 /// The mirrored topic.
 pub const TOPIC: &str = "events";
 
-const CONFIG: &str = "tidegate.toml";
 /// Built-in brokers append nothing once a connection is gone, so a short wait is enough; the
 /// default for real ones is 2 s.
 pub(super) const SETTLE: &str = "200ms";
@@ -43,7 +44,7 @@ const LIVE_CAP: [u64; 3] = [5, 9, 10];
 pub struct DemoTestbed {
     upstream: Server,
     downstream: Server,
-    dir: Scratch,
+    dir: DaemonHome,
     admin: SocketAddr,
     workload: Workload,
     totals: Vec<u64>,
@@ -56,25 +57,17 @@ impl DemoTestbed {
         partitions: u32,
         versions: ServerVersions,
     ) -> Result<DemoTestbed, BenchError> {
-        let broker = |version| {
-            Server::start(ServerOptions::default())
-                .map(|broker| broker.with_version(version))
-                .map_err(BenchError::machine("cannot start a broker"))
-        };
-        let (upstream, downstream) = (broker(versions.from)?, broker(versions.to)?);
+        let upstream = start_broker(false)?.with_version(versions.from);
+        let downstream = start_broker(false)?.with_version(versions.to);
         upstream.control().create_topic(STREAM, TOPIC, partitions);
-        let dir = Scratch::create("demo")
-            .map_err(BenchError::machine("cannot make a temporary directory"))?;
+        let dir = DaemonHome::create("demo")?;
         let admin = free_port().map_err(BenchError::machine("no free port"))?;
         let width = u64::from(partitions);
         let count = messages;
         let totals = (0..width).map(|p| count / width + u64::from(p < count % width)).collect();
         let workload = Workload::new(fastrand::u64(..));
         let testbed = DemoTestbed { upstream, downstream, dir, admin, workload, totals };
-        testbed
-            .dir
-            .write_private(CONFIG, &testbed.config())
-            .map_err(BenchError::machine("cannot write the configuration"))?;
+        testbed.dir.configure(&testbed.config())?;
         Ok(testbed)
     }
 
@@ -137,8 +130,7 @@ impl DemoTestbed {
 
     /// Starts a mirror.
     pub fn start_mirror(&self) -> Result<Process, BenchError> {
-        let process = daemon_command(&self.dir.path().join(CONFIG)).and_then(Process::spawn);
-        process.map_err(BenchError::machine("cannot start the mirror"))
+        self.dir.start_daemon()
     }
 
     /// Whether the mirror's `/readyz` answers 200.

@@ -15,9 +15,9 @@ use super::real::{DOWNSTREAM, Tuning, UPSTREAM, lines};
 use super::routing::route_tables;
 use super::{Setting, Shape};
 use crate::bench::error::BenchError;
-use crate::bench::process::{Ended, Process, daemon_command};
+use crate::bench::home::DaemonHome;
+use crate::bench::process::{Ended, Process};
 use crate::bench::procfs;
-use crate::bench::scratch::Scratch;
 use crate::bench::wait::ConditionWaiter;
 use crate::config::budget::LARGEST_BATCH;
 use crate::fanout::send_size::size_for;
@@ -25,7 +25,6 @@ use crate::state_dir::FAULTS_ENV;
 
 /// The example program that implements the SDK peer.
 const SDK_PROGRAM: &str = "sdk_relay";
-const CONFIG_FILE: &str = "tidegate.toml";
 
 /// The kinds of copier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +92,7 @@ pub struct Side {
     who: CopierKind,
     process: Process,
     // Dropped after the process.
-    dir: Scratch,
+    dir: DaemonHome,
 }
 
 impl Side {
@@ -116,14 +115,12 @@ impl Side {
         (setting, overrides): (&Setting, Overrides),
         tables: &str,
     ) -> Result<Side, BenchError> {
-        let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
+        let dir = DaemonHome::create("bench-run")?;
         let command = match who {
             CopierKind::Ours => {
                 let text = config(upstream, destination, setting, overrides, &dir.state_dir());
-                let file = dir.write_private(CONFIG_FILE, &(text + tables));
-                let file = file.map_err(BenchError::machine("a configuration file"))?;
-                let mut command =
-                    daemon_command(&file).map_err(BenchError::machine("this program"))?;
+                dir.configure(&(text + tables))?;
+                let mut command = dir.command()?;
                 if let Some(sync) = setting.sync {
                     command.env(FAULTS_ENV, format!("sync:pause={}", sync.as_millis()));
                 }
@@ -151,9 +148,7 @@ impl Side {
 
     /// Starts the daemon after [`Side::interrupt`], with the same configuration and state.
     pub(super) fn launch_again(&mut self, upstream: &Upstream) -> Result<(), BenchError> {
-        let command = daemon_command(&self.dir.path().join(CONFIG_FILE));
-        let command = command.map_err(BenchError::machine("this program"))?;
-        self.process = launch(self.who, command, upstream)?;
+        self.process = launch(self.who, self.dir.command()?, upstream)?;
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //! writes, while each is restarted in turn and then one is killed.
 #![allow(clippy::disallowed_methods)] // the clock
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use super::BenchGroup;
 use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
-use crate::bench::process::{Process, Signal, daemon_command};
-use crate::bench::scratch::Scratch;
+use crate::bench::home::DaemonHome;
+use crate::bench::process::{Process, Signal};
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{plain_message, start_broker};
 use crate::coordination::store::LeaseId;
@@ -39,8 +39,7 @@ pub(super) struct DeliveryPauses {
 pub(super) struct Fleet<'a> {
     /// `None` while a member is down.
     daemons: [Option<Process>; MEMBERS],
-    /// Each member's configuration file, and the directory that holds it.
-    homes: Vec<(PathBuf, Scratch)>,
+    homes: Vec<DaemonHome>,
     traffic: Traffic,
     group: &'a BenchGroup,
     waiter: &'a ConditionWaiter,
@@ -66,12 +65,11 @@ impl<'a> Fleet<'a> {
         let traffic = Traffic::new()?;
         let addresses = [&traffic.up, &traffic.down].map(Server::address);
         let home = |_| {
-            let dir = Scratch::create("bench-coordination")?;
-            let text = config(&dir.state_dir(), addresses, &group.table);
-            Ok((dir.write_private("tidegate.toml", &text)?, dir))
+            let dir = DaemonHome::create("bench-coordination")?;
+            dir.configure(&config(&dir.state_dir(), addresses, &group.table))?;
+            Ok(dir)
         };
-        let homes = (0..MEMBERS).map(home).collect::<std::io::Result<_>>();
-        let homes = homes.map_err(BenchError::machine("a configuration file"))?;
+        let homes = (0..MEMBERS).map(home).collect::<Result<_, BenchError>>()?;
         let mut fleet =
             Fleet { daemons: Default::default(), homes, traffic, group, waiter, kills: 0 };
         (0..MEMBERS).try_for_each(|member| fleet.spawn(member))?;
@@ -117,8 +115,7 @@ impl<'a> Fleet<'a> {
     }
 
     fn spawn(&mut self, member: usize) -> Result<(), BenchError> {
-        let daemon = daemon_command(&self.homes[member].0).and_then(Process::spawn);
-        self.daemons[member] = Some(daemon.map_err(BenchError::machine(MEMBER))?);
+        self.daemons[member] = Some(self.homes[member].start_daemon()?);
         Ok(())
     }
 
