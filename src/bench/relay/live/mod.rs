@@ -165,7 +165,7 @@ impl LiveArgs {
     }
 }
 
-/// Runs the benchmark and prints its report.
+/// Runs the benchmark and returns its report.
 pub(crate) fn perform(args: &LiveArgs) -> Result<String, BenchError> {
     let payloads = args.checked_payloads().map_err(BenchError::Usage)?;
     let configured = args.clusters.load().map_err(BenchError::Usage)?;

@@ -82,7 +82,7 @@ pub(crate) struct RestartArgs {
     json: bool,
 }
 
-/// Runs the benchmark and prints its report.
+/// Runs the benchmark and returns its report.
 pub(crate) fn perform(args: &RestartArgs) -> Result<String, BenchError> {
     let partitions = args.topics.iter().max().map_or(0, |topics| topics * args.partitions);
     if partitions > MAX_PARTITIONS {
