@@ -27,13 +27,12 @@
 #![cfg_attr(doc, doc = include_str!("../tests/library/example/list_mirrors.rs"))]
 //! ```
 //!
-//! The other public modules are parts of the daemon, which its tests and benchmarks drive. What a
-//! release has exported keeps working, but a new program should not need them. An item that was
-//! moved or renamed also keeps its old path, which this documentation does not show.
+//! All other modules are private, except for the hidden `internals`. It serves this package's own
+//! program, tests and benchmarks, and any release may change it.
 //!
 //! # Inside the daemon
 //!
-//! Codecs turn bytes into values, decisions turn events into commands, the driver turns commands
+//! Codecs turn bytes into values, decisions turn events into commands, drivers turn commands
 //! into I/O; `ARCHITECTURE.md` has the rules.
 //!
 //! * [`ingest`]: the source contract and the sources
@@ -41,14 +40,16 @@
 //! * [`pacing`]: how many bytes may be in flight to and from each cluster
 //! * [`commit`]: the ack barrier, group commit and the retry policy
 //! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
+//! * [`os`], [`net`] and [`state_dir`]: the operating system, connections, and the saved files
+//! * [`iggy_client`]: the connections of shards, the control thread and commands to a cluster
 //! * [`control`] and [`admin`]: the control thread and the HTTP interface
-//! * [`admin_client`]: the requests of the control thread and the commands to a cluster
 //! * [`coordination`]: which daemon of a group runs what
 //! * [`workers`]: the threads that do I/O for webhooks and files
+//! * [`gateway`] and [`plugin_host`]: the processes of a gateway and of a plug-in
 //! * [`status`] and [`daemon`]: how each source is doing, and the log lines about it
 //! * [`ops`]: the logic of commands such as `check`, `verify` and `cutover`
 //! * [`mod@bench`] and [`demo`]: the subcommands of those names
-//! * [`compat`]: released paths; [`sabotage`]: planted bugs for the simulator
+//! * [`sabotage`]: planted bugs for the simulator
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 

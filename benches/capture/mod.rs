@@ -1,5 +1,5 @@
-//! A capture drains a backlog through `Pipeline::advance`: decode, route, encode, send, ack, save and
-//! confirm. This module plays the driver, Postgres and Iggy on virtual time; only the steps are
+//! A capture drains a backlog through `Pipeline::advance`: decode, route, encode, send, ack, save
+//! and confirm. This module plays the driver, Postgres and Iggy on virtual time; only the steps are
 //! counted. Rows and routing are those of `tidegate bench capture`.
 
 #[path = "../../tests/fuzz/targets/catalog.rs"]

@@ -80,7 +80,7 @@ impl RoutedPlan {
     }
 }
 
-/// Whose layout an [`EnvelopePlan::Record`] has, which that released type cannot say.
+/// Whose layout an [`EnvelopePlan::Record`] has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
     #[default]

@@ -232,7 +232,7 @@ impl Router {
 
     /// The fast path of routing. It returns the destination and partition if they follow from the
     /// row's columns alone, and the destination is admitted, known and healthy, so that nothing
-    /// needs to be counted. On `None`, the caller must use [`Router::route`].
+    /// needs to be counted. On `None`, the caller must use [`Router::admit`].
     #[inline(always)]
     pub fn settled(
         &self,

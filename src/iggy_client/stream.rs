@@ -80,7 +80,8 @@ impl Stream {
         }
     }
 
-    /// Runs `reader` and `writer` to their ends, then closes the socket ([`crate::net::duplex::run`]).
+    /// Runs `reader` and `writer` to their ends, then closes the socket
+    /// ([`crate::net::duplex::run`]).
     pub(crate) async fn run<E: Clone>(
         self,
         task: &ConnTask<E>,

@@ -11,8 +11,8 @@
 //!   │ zeros up to the next multiple of 4096, which is the length of the file               │
 //!   └──────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! Integers are little endian. Decoding accepts only the exact output of [`StateFile::encode`] and never
-//! repairs a file.
+//! Integers are little endian. Decoding accepts only the exact output of [`StateFile::encode`]
+//! and never repairs a file.
 
 use std::collections::HashSet;
 use std::fmt;

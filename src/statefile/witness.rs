@@ -1,7 +1,7 @@
 //! The facts that tie a mirror's position to its upstream log, and that are saved with it.
 //!
-//! `ingest::log_identity` compares them with what upstream shows later. Every layout in this file
-//! is a stored format.
+//! `ingest::iggy::log_identity` compares them with what upstream shows later. Every layout in this
+//! file is a stored format.
 
 use serde::{Deserialize, Serialize};
 

@@ -249,7 +249,8 @@ impl<'a> Members<'a> {
         let reason::Reason { code, status, advice } = reason::JOINING;
         Some(json!({
             "status": status.as_str(), "reason": code, "since": now.to_string(), "detail": detail,
-            "seen": "", "advice": AdviceTemplate::from(advice).to_string(), "cause": "", "remedies": [], "subject": "",
+            "seen": "", "advice": AdviceTemplate::from(advice).to_string(),
+            "cause": "", "remedies": [], "subject": "",
         }))
     }
 

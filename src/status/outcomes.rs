@@ -1,7 +1,7 @@
 //! Counts the messages that did not reach their destination as configured, with the last cause.
 //!
 //! A source records with `SourceCtx::record`, the fan-out in its producer, and a webhook listener
-//! in `admin::requests`. Status, the log, metrics and the alerts then need no further code.
+//! in `status::requests`. Status, the log, metrics and the alerts then need no further code.
 //! The feed also passes each loss on to the source's [`LossLedger`].
 
 use super::advice::escape_unprintable;

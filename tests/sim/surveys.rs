@@ -1,5 +1,5 @@
 //! Runs the product's comparison of a cluster's nodes over simulated connections, as
-//! `control::clusters` and `admin_client::Surveyor` do over real ones.
+//! `control::clusters` and `iggy_client::admin::Surveyor` do over real ones.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

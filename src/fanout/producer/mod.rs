@@ -161,8 +161,8 @@ impl Producer {
         self.router.forget_routing_columns(schema);
     }
 
-    /// The fast path of [`Producer::route`]. It returns the row's destination and partition if the
-    /// destination is admitted, looked up and healthy. On `None`, the caller must use `route`.
+    /// The fast path of routing. It returns the row's destination and partition if the destination
+    /// is admitted, looked up and healthy. On `None`, the caller must use [`Router::admit`].
     #[inline(always)]
     pub fn settled(&self, bound: &BoundRoute, row: &impl Columns) -> Option<(DestId, u32)> {
         self.router.settled(&self.destinations, bound, row)

@@ -162,8 +162,8 @@ enum ClientPhase {
 /// lost messages, so the feeds must check their positions before they continue.
 ///
 /// The client always ends in the same way: the sockets are reset and closed, every outstanding
-/// request fails with [`Failure::Lost`], and [`ClientEvent::ConnDown`] comes last. A session that could
-/// not be logged out is kept in [`SessionCache`] for the next client.
+/// request fails with [`Failure::Lost`], and [`ClientEvent::ConnDown`] comes last. A session that
+/// could not be logged out is kept in [`SessionCache`] for the next client.
 pub(crate) struct Client {
     conn: ConnId,
     phase: ClientPhase,
@@ -307,8 +307,8 @@ impl Client {
     }
 
     /// Whether the next [`Client::encode_handshake`] makes the server hash a password. That is
-    /// slow, so the caller must first wait until [`pacer`] allows another login at that node.
-    /// Logging in with a token, or joining an existing session, is cheap.
+    /// slow, so the caller must first wait until `net::login_pacer` allows another login at that
+    /// node. Logging in with a token, or joining an existing session, is cheap.
     pub fn needs_login_pacing(&self, credentials: &Credentials) -> bool {
         matches!(credentials, Credentials::Password { .. })
             && !self.socket_pool.login.can_join_session()

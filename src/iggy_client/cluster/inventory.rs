@@ -8,7 +8,7 @@ use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{Node, TopicInfo};
 use crate::ingest::iggy::evidence::TopicScope;
 
-/// The order to ask one node. `admin_client::inspect` carries it out.
+/// The order to ask one node. `iggy_client::admin::inspect` carries it out.
 #[derive(Clone, Debug)]
 pub(crate) struct Inspection {
     pub address: Arc<str>,

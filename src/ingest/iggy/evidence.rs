@@ -3,7 +3,7 @@
 //! Messages may be read from any node, because a node shows only committed messages. But a node
 //! that has lost its peers goes on answering, so one node cannot tell that there are no further
 //! messages, or that a topic is gone. Both kinds of mirror therefore pass each such claim through
-//! the [`Evidence`]. `shard::cluster::survey` gathers it.
+//! the [`Evidence`]. `iggy_client::cluster::survey` gathers it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position. It
 //! never accepts a jump in the offsets by itself, because only further polls can explain it.
 //!
-//! Each poll is tied to the last message read, in one of the ways that `ingest::anchor` describes.
+//! Each poll is tied to the last message read, in one of the ways that `iggy::anchor` describes.
 //! The usual one is the *overlap*: the poll starts one message early.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For

@@ -5,8 +5,8 @@
 //!
 //! * [`Setup`] checks or creates the slot and the publication.
 //! * [`Stream`] decodes replication messages into [`Row`]s. It keeps table definitions in
-//!   [`relation`], buffers streamed transactions in [`spill`], and reads the text plug-in's output
-//!   with `test_decoding`.
+//!   `postgres::relation`, buffers streamed transactions in [`spill`], and reads the text plug-in's
+//!   output with `test_decoding`.
 //! * [`Envelope`] encodes a row as a message, whose id comes from [`ids`].
 //! * [`confirm::Confirm`] decides which LSN is reported to the server, and when.
 //!

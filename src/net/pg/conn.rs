@@ -125,7 +125,7 @@ impl PgConn {
         PgConn { shared }
     }
 
-    /// Performs a command. [`PgCommand::Connect`] is handled by [`PgConn::open`].
+    /// Performs a command. [`PgCommand::Connect`] is handled by [`PgConn::dial`].
     pub fn command(&self, command: PgCommand) {
         match command {
             PgCommand::Connect { .. } => {}

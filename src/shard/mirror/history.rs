@@ -1,4 +1,4 @@
-//! Shows a feed's lookups and polls to the judge of `ingest::log_identity`, and applies
+//! Shows a feed's lookups and polls to the judge of `ingest::iggy::log_identity`, and applies
 //! `on_history_changed` when the copied log has ended.
 //!
 //! The [accounts](super::accounts) record the log's uncopied messages first. The policy decides

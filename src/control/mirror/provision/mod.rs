@@ -109,8 +109,8 @@ pub struct Provisioner {
 }
 
 impl Provisioner {
-    /// `saved` has the newest entry of every feed of this source, from all its files. Each one whose
-    /// topic is in the plan gets its feed at once.
+    /// `saved` has the newest entry of every feed of this source, from all its files. Each one
+    /// whose topic is in the plan gets its feed at once.
     pub(crate) fn new(
         now: Now,
         plan: Arc<MirrorPlan>,

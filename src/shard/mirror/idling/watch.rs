@@ -1,8 +1,8 @@
 //! Lets the idle feeds of a shard sleep, and wakes them when their partitions have new messages.
 //!
 //! Where the server supports long polls, the idle partitions of a topic share one
-//! ([`IdleLongPolls`]). Otherwise a [`watcher`](crate::ingest::iggy::watcher) reports which topics have
-//! changed. That is only a hint, so one feed of each idle topic still polls now and then
+//! ([`IdleLongPolls`]). Otherwise a [`watcher`](crate::ingest::iggy::watcher) reports which topics
+//! have changed. That is only a hint, so one feed of each idle topic still polls now and then
 //! ([`topic_proof`](super::topic_proof)).
 
 use std::collections::{BTreeMap, VecDeque};
