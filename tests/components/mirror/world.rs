@@ -1,6 +1,7 @@
 //! A world on virtual time: the pure pipeline, the wire session and two broker cores, without a
 //! socket, a file or a clock. The harness performs what the driver would.
 
+mod control;
 mod turns;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use crate::status::report::FeedReport;
 use crate::time::{Millis, Now, UnixMicros};
 use bytes::Bytes;
 
+use self::control::Control;
 use crate::components::heap;
 
 /// Wall time at virtual 0.
@@ -134,6 +136,7 @@ pub struct World {
     pub aliases: Vec<(Arc<str>, usize)>,
     large_held: Option<FeedId>,
     pipeline: Pipeline,
+    control: Control,
     feeds: Vec<(usize, u32)>,
     links: BTreeMap<ConnId, Link>,
     due: BTreeMap<(u64, u64), Due>,
@@ -188,6 +191,7 @@ impl World {
             aliases: Vec::new(),
             large_held: None,
             pipeline: pipeline(1, LIMIT),
+            control: Control::new(),
             feeds: Vec::new(),
             links: BTreeMap::new(),
             due: BTreeMap::new(),
@@ -223,6 +227,9 @@ impl World {
     /// Node `node` of the destination can be reached, or its connections end and it cannot.
     pub fn reach_node(&mut self, node: usize, up: bool) {
         self.down.node_up[node] = up;
+        if !up {
+            self.hurry_survey();
+        }
         let is_there = |link: &Link| !up && !link.upstream && link.node == node;
         let lost: Vec<ConnId> =
             self.links.iter().filter(|(_, l)| is_there(l)).map(|(c, _)| *c).collect();
@@ -360,23 +367,39 @@ impl World {
 
     /// Sends one request from a separate client, and returns its reply.
     pub fn ask(&mut self, upstream: bool, request: Request) -> Result<Reply, u32> {
-        let now = self.wall();
         let core = if upstream { &mut self.up.core } else { &mut self.down.core };
         let node = core.nodes().primary().unwrap_or(0);
+        self.ask_node(upstream, node, &request).map_err(|failure| match failure {
+            Failure::Refused(code) => code,
+            other => panic!("no answer to {request:?}: {other:?}"),
+        })
+    }
+
+    fn ask_node(&mut self, upstream: bool, node: usize, ask: &Request) -> Result<Reply, Failure> {
+        let now = self.wall();
+        let core = if upstream { &mut self.up.core } else { &mut self.down.core };
         let transport = core.connect_to(node, "bystander".into());
         let mut session = Session::new(u128::from(self.seed) << 70, 77, iggy());
         self.seed += 1;
         let login = session.login().expect("login");
         let reply = exchange(core, transport, &frame_of(&login), now).expect("login answer");
         deliver(&mut session, &reply);
-        let (_, outgoing) = session.request(&request).expect("request");
+        let (_, outgoing) = session.request(ask).expect("request");
         let reply = exchange(core, transport, &frame_of(&outgoing), now);
         let answer = reply.map(|reply| deliver(&mut session, &reply));
         core.disconnect(transport);
         match answer {
-            Some(Delivery::Reply { result, .. }) => result.map_err(|error| error.code),
-            other => panic!("no answer to {request:?}: {other:?}"),
+            Some(Delivery::Reply { result, .. }) => result.map_err(|it| Failure::Refused(it.code)),
+            _ => Err(Failure::Lost),
         }
+    }
+
+    /// The node of one side that listens at `address`.
+    fn node_at(&self, upstream: bool, address: &str) -> Option<usize> {
+        let broker = if upstream { &self.up } else { &self.down };
+        let alias = self.aliases.iter().find(|(alias, _)| !upstream && **alias == *address);
+        let node = broker.addresses.iter().position(|it| **it == *address);
+        node.or(alias.map(|(_, node)| *node))
     }
 
     /// Starts feeds for the partitions of the first topic, from what is on disk.
@@ -444,6 +467,7 @@ impl World {
         self.large_held = None;
         self.seed += 1;
         self.pipeline = pipeline(self.seed, self.limit);
+        self.control = Control::new();
         for (_, link) in std::mem::take(&mut self.links) {
             let core = if link.upstream { &mut self.up.core } else { &mut self.down.core };
             core.disconnect(link.transport);

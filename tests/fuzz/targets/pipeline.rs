@@ -447,6 +447,12 @@ impl Driver {
             Request::Poll { partition, from, count, .. } => {
                 Reply::Polled(self.poll(upstream, *partition, *from, *count, lie, choices))
             }
+            // All records have one timestamp, so a poll by time finds all of them or none.
+            Request::PollSince { partition, time, count, .. } => {
+                let from =
+                    if time.0 <= CREATED { PollFrom::First } else { PollFrom::Offset(u64::MAX) };
+                Reply::Polled(self.poll(upstream, *partition, from, *count, lie, choices))
+            }
             Request::Send { to, record, .. } => {
                 let partition = match to {
                     SendTo::Partition(partition) => *partition,

@@ -37,6 +37,8 @@ impl World {
             self.perform(command);
         }
         self.audit();
+        self.compare_nodes();
+        self.wake = self.wake.min(self.control.wake());
         if !self.events.is_empty() {
             self.wake = self.now;
         }
@@ -198,42 +200,19 @@ impl World {
         }
     }
 
-    pub(super) fn controlled(&mut self, message: ShardMessage) {
-        match message {
-            ShardMessage::OversizePermitWanted { feed } => {
-                self.wishes += 1;
-                self.large_wanted.push(feed);
-            }
-            ShardMessage::OversizePermitReleased { feed } => {
-                self.large_wanted.retain(|wanted| *wanted != feed);
-                self.large_held.take_if(|held| *held == feed);
-            }
-            other => self.to_control.push(other),
-        }
-        if self.grant_large_slot && self.large_held.is_none() && !self.large_wanted.is_empty() {
-            let feed = self.large_wanted.remove(0);
-            self.large_held = Some(feed);
-            self.tell(Input::OversizePermitGranted { feed });
-        }
-    }
-
     pub(super) fn connect(&mut self, conn: ConnId, cluster: &str, wanted: Option<&str>) {
         let upstream = *cluster == *self.plan.from.key;
         let (plan, broker) = match upstream {
-            true => (&self.plan.from, &mut self.up),
-            false => (&self.plan.to, &mut self.down),
+            true => (&self.plan.from, &self.up),
+            false => (&self.plan.to, &self.down),
         };
-        let configured = plan.addresses.iter().map(String::as_str);
-        let asked: Vec<&str> = wanted.map_or_else(|| configured.collect(), |one| vec![one]);
+        let known = self.control.dial_order.iter().filter(|_| !upstream).map(|it| &**it);
+        let any = known.chain(plan.addresses.iter().map(String::as_str));
+        let asked: Vec<&str> = wanted.map_or_else(|| any.collect(), |one| vec![one]);
         if let Some(address) = self.strange.iter().find(|address| Some(&***address) == wanted) {
             return self.connect_to(conn, true, 0, address.clone());
         }
-        let aliases = if upstream { &[][..] } else { &self.aliases };
-        let node_at = |address: &&str| {
-            let alias = aliases.iter().find(|(alias, _)| **alias == **address);
-            let node = broker.addresses.iter().position(|a| **a == **address);
-            node.or(alias.map(|(_, node)| *node))
-        };
+        let node_at = |address: &&str| self.node_at(upstream, address);
         let mut nodes = asked.iter().filter_map(|address| Some((node_at(address)?, *address)));
         let node = nodes.find(|(node, _)| broker.up && broker.node_up[*node]);
         let Some((node, address)) = node else {
@@ -283,6 +262,7 @@ impl World {
             (Request::Poll { from, .. }, _) if self.withholds && link.upstream => {
                 *from = PollFrom::Offset(1 << 40);
             }
+            (Request::PollSince { time, .. }, _) if self.withholds => *time = UnixMicros(1 << 62),
             (Request::Topics { .. }, Some(failure)) => {
                 return self.events.push(Input::replied(ticket, Err(failure)));
             }
@@ -302,7 +282,8 @@ impl World {
             }
         }
         let Some(link) = self.links.get_mut(&conn) else { return };
-        self.polled += u64::from(matches!(request, Request::Poll { .. }));
+        self.polled +=
+            u64::from(matches!(request, Request::Poll { .. } | Request::PollSince { .. }));
         self.asked.rosters += u64::from(matches!(request, Request::ClusterMetadata));
         self.asked.primaries += u64::from(matches!(request, Request::Primary { .. }));
         self.asked.topics += u64::from(matches!(request, Request::Topic { .. }));
