@@ -14,7 +14,6 @@ use tidegate::batch::FeedId;
 use tidegate::iggy_wire::encode::{Envelope, encode};
 use tidegate::iggy_wire::{Polled, Request, SendTo, Verify};
 use tidegate::internals::{Lane, Outcome, Reader, SendLimits, Writer};
-use tidegate::statefile::format;
 use tidegate::time::Millis;
 
 /// Replies or saves of a run.

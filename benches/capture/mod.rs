@@ -107,7 +107,7 @@ fn perform(command: Output, postgres: &mut Postgres, iggy: &mut Iggy) -> Option<
         Output::Pg { conn, command } => {
             postgres.perform(command).map(|event| Input::Pg { conn, event })
         }
-        Output::ToControl(_) => None,
+        Output::ToControl(..) => None,
         other => panic!("unexpected: {other:?}"),
     }
 }

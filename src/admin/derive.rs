@@ -16,7 +16,7 @@ use super::overview::{
 };
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::SourceKey;
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -471,6 +471,7 @@ mod tests {
     use super::*;
     use crate::admin::derive::Aggregator;
     use crate::admin::overview::{Overview, SourceOverview};
+    use crate::batch::FeedId;
 
     fn source_of(view: &Overview) -> &SourceOverview {
         view.sources.first().expect("one source is planned")

@@ -116,7 +116,6 @@ pub(crate) fn capture(source: &str, condition: Condition) -> RoutedReport {
         slot: format!("tidegate_{source}").into(),
         database: format!("{source}_db").into(),
         position_rows: 3,
-        durable_position: 0xf00,
         received: 0x1_0000_2000,
         confirmed: 0xe00,
         upstream_end: 0x1_0000_3000,
@@ -153,7 +152,7 @@ pub(crate) fn capture(source: &str, condition: Condition) -> RoutedReport {
         gaps: None,
         loss_meanwhile: None,
         position: Lsn(0x1000).to_string(),
-        durable_position: Lsn(slot.durable_position).to_string(),
+        durable_position: Lsn(0xf00).to_string(),
         slot: Some(slot),
     };
     let mut snapshot = RoutedReport {

@@ -116,9 +116,10 @@ mod tests {
 
     use super::super::derive::Aggregator;
     use super::super::fixture::{START, at, condition, finding, info, running, shard};
+    use super::super::metrics::{Exposition, TextFormat};
     use super::super::report::status_report;
     use super::super::schema::violations;
-    use super::super::{Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
+    use super::super::{ProcessUsage, STATUS_SCHEMA};
     use super::*;
     use crate::status::Status;
     use crate::status::group::MemberStatus;

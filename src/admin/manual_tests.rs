@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use regex::Regex;
 
+use super::ProcessUsage;
 use super::derive::Aggregator;
 use super::fixture::{at, capture, cluster_nodes, condition, info_of, running, shard};
-use super::{Exposition, ProcessUsage, TextFormat};
+use super::metrics::{Exposition, TextFormat};
 use crate::config::TableName;
 use crate::manual;
 use crate::status::Status;

@@ -46,7 +46,6 @@ pub(crate) mod tls;
 mod topic_lag;
 mod traffic;
 
-pub use metrics::{Exposition, TextFormat};
 pub(crate) use overview::DaemonFacts;
 pub(crate) use process::DROPPED_LOG_LINES;
 pub use process::ProcessUsage;

@@ -72,9 +72,10 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
 mod tests {
     use std::sync::Arc;
 
+    use super::super::ProcessUsage;
     use super::super::derive::Aggregator;
     use super::super::fixture::{at, info, running, shard};
-    use super::super::{Exposition, ProcessUsage, TextFormat};
+    use super::super::metrics::{Exposition, TextFormat};
     use super::*;
 
     /// A partition of `topic`, with its lag in messages and in seconds.

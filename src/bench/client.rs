@@ -55,6 +55,10 @@ impl BlockingSocket {
         }
     }
 
+    pub(super) fn write_request(&mut self, request: &Outgoing) -> io::Result<()> {
+        request.parts().try_for_each(|part| self.write_all(part))
+    }
+
     pub(super) fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.over(&mut self.tcp).read_exact(bytes),
@@ -161,7 +165,7 @@ impl BenchClient {
         let session = Session::new(id, fastrand::u64(1..1 << 60), endpoint.credentials());
         let mut client = BenchClient { socket, session };
         let login = client.session.login().map_err(io::Error::other)?;
-        client.write(&login)?;
+        client.socket.write_request(&login)?;
         match client.read()? {
             Delivery::LoggedIn { .. } => Ok(client),
             _ => Err(io::Error::other("the server has not accepted the login")),
@@ -171,7 +175,7 @@ impl BenchClient {
     /// One request and its answer.
     pub fn ask(&mut self, request: &Request) -> io::Result<Result<Reply, ServerError>> {
         let (number, outgoing) = self.session.request(request).map_err(io::Error::other)?;
-        self.write(&outgoing)?;
+        self.socket.write_request(&outgoing)?;
         loop {
             match self.read()? {
                 Delivery::Reply { number: answered, result } if answered == number => {
@@ -204,10 +208,6 @@ impl BenchClient {
     /// The socket and the session on it.
     pub fn into_parts(self) -> (BlockingSocket, Session) {
         (self.socket, self.session)
-    }
-
-    fn write(&mut self, outgoing: &Outgoing) -> io::Result<()> {
-        outgoing.parts().try_for_each(|part| self.socket.write_all(part))
     }
 
     fn read(&mut self) -> io::Result<Delivery> {

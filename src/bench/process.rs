@@ -9,7 +9,6 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
@@ -201,6 +200,7 @@ fn is_logged_error(line: &str) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::process::ExitStatusExt;
+    use std::path::Path;
 
     fn shell(script: &str) -> Process {
         let mut command = Command::new("/bin/sh");

@@ -59,7 +59,7 @@ impl Producer {
 
 /// Writes a request and returns the payload of its reply. A refusal is an error.
 fn exchange(socket: &mut BlockingSocket, request: &Outgoing) -> io::Result<Bytes> {
-    request.parts().try_for_each(|part| socket.write_all(part))?;
+    socket.write_request(request)?;
     let mut header = [0; HEADER_LEN];
     socket.read_exact(&mut header)?;
     let ServerHeader::Reply(reply) = ServerHeader::of(&header).map_err(io::Error::other)? else {

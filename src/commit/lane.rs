@@ -108,11 +108,6 @@ impl Lane {
         self.durable_generation >= generation || Sabotage::AckBeforeDurable.is_on()
     }
 
-    /// The generation on disk.
-    pub fn durable(&self) -> u64 {
-        self.durable_generation
-    }
-
     /// Whether the last save failed. Feeds must not send while this is true.
     pub fn failing(&self) -> bool {
         self.backoff.failures() > 0

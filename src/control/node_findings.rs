@@ -12,7 +12,7 @@ use crate::iggy_client::cluster::view::{ClusterView, NodeHealth, NodeView, Quoru
 use crate::status::reason::{self, Reason, SESSION_REFUSALS};
 use crate::status::report::{ShardReport, SourceFinding};
 use crate::status::template::{AdviceTemplate, ConditionAdvice};
-use crate::status::{Condition, Status, condition};
+use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
 #[cfg(test)]

@@ -36,11 +36,7 @@ pub struct Announcer {
 impl Announcer {
     /// `started_at` is the daemon's start in microseconds since the Unix epoch. Older records in
     /// the state files were logged by an earlier run.
-    pub fn new(started_at: u64) -> Announcer {
-        Announcer::with_advisor(started_at, Advisor::default())
-    }
-
-    pub(crate) fn with_advisor(started_at: u64, advisor: Advisor) -> Announcer {
+    pub(crate) fn new(started_at: u64, advisor: Advisor) -> Announcer {
         let (feeds, have_run, findings, outages, gaps, epochs) = Default::default();
         Announcer { started_at, advisor, feeds, have_run, findings, outages, gaps, epochs }
     }
@@ -256,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_capture_is_announced_when_its_condition_changes_and_not_again() {
-        let mut announcer = Announcer::new(START + 1);
+        let mut announcer = Announcer::new(START + 1, Advisor::default());
         let mut shop = capture("shop", condition(Status::Running, "", 1));
         let first = said(&mut announcer, &shop);
         assert_eq!(first.len(), 1, "a gap from before the start has been said: {first:?}");
@@ -276,7 +272,7 @@ mod tests {
 
     #[test]
     fn an_outage_has_one_warning_and_one_line_at_its_end() {
-        let mut announcer = Announcer::new(START + 1);
+        let mut announcer = Announcer::new(START + 1, Advisor::default());
         let mut lines = |status, reason| {
             said(&mut announcer, &capture("shop", condition(status, reason, 1))).join("\n")
         };
@@ -296,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_gap_and_a_new_epoch_of_a_capture_are_said_once() {
-        let mut announcer = Announcer::new(START + 1);
+        let mut announcer = Announcer::new(START + 1, Advisor::default());
         let mut shop = capture("shop", condition(Status::Running, "", 1));
         said(&mut announcer, &shop);
         let why = "given up by the operator".to_owned();
@@ -315,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_gap_that_was_found_in_the_first_moments_is_said() {
-        let mut announcer = Announcer::new(START);
+        let mut announcer = Announcer::new(START, Advisor::default());
         let lines = said(&mut announcer, &capture("shop", condition(Status::Running, "", 1)));
         assert!(lines.iter().any(|line| line.contains("0/10") && line.contains("gone")));
     }

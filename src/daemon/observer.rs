@@ -48,7 +48,7 @@ impl Observer {
         Observer {
             file: file.to_owned(),
             cache,
-            announcer: Announcer::with_advisor(started_at, Advisor::new(config)),
+            announcer: Announcer::new(started_at, Advisor::new(config)),
             outcomes: OutcomeLog::default(),
             notifier: Notifier::from_environment(),
             recorder: Recorder::new(&config.daemon.state_dir),

@@ -2,8 +2,7 @@
 //! the writers of the backlog and of the live messages.
 #![allow(clippy::disallowed_methods)] // files, ports, threads and the clock
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
@@ -18,6 +17,7 @@ use crate::bench::process::Process;
 use crate::bench::scratch::free_port;
 use crate::bench::start_broker;
 use crate::bench::wait::ConditionWaiter;
+use crate::http_client;
 use crate::loopback::{Control, ControlError, Server};
 use crate::os::clock;
 
@@ -135,7 +135,9 @@ impl DemoTestbed {
 
     /// Whether the mirror's `/readyz` answers 200.
     pub fn is_mirror_ready(&self) -> bool {
-        ask_readiness(self.admin).unwrap_or(false)
+        let url = format!("http://{}/readyz", self.admin);
+        let client = ureq::Agent::from(http_client::config(ANSWER_LIMIT, false));
+        client.get(url).call().is_ok_and(|answer| answer.status() == 200)
     }
 
     /// Messages the destination holds; zero as long as the topic does not exist.
@@ -216,15 +218,6 @@ fn read(control: &Control, partition: u32) -> Result<(Vec<Seen>, u64), BenchErro
         .iter()
         .map(|m| Seen::new(m.offset, m.id, m.origin_timestamp, &m.payload, &m.user_headers));
     Ok((seen.collect(), bytes))
-}
-
-fn ask_readiness(admin: SocketAddr) -> io::Result<bool> {
-    let mut socket = TcpStream::connect_timeout(&admin, ANSWER_LIMIT)?;
-    socket.set_read_timeout(Some(ANSWER_LIMIT))?;
-    write!(socket, "GET /readyz HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer)?;
-    Ok(answer.split(' ').nth(1) == Some("200"))
 }
 
 #[cfg(test)]

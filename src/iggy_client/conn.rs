@@ -37,7 +37,6 @@ use crate::net::error::ConnFailure;
 use crate::net::meter::{METER_INTERVAL, SocketMeter};
 use crate::net::resolve::Resolver;
 use crate::net::tcp;
-use crate::os::log_limit::LogLimit;
 use crate::os::queue::Sink;
 use crate::pacing::is_bulk;
 use crate::time::Millis;
@@ -82,7 +81,6 @@ pub(crate) struct ConnState {
     /// are still in the CPU's cache.
     pub(crate) verifies_polls_on_arrival: Cell<bool>,
     unmatched_reply_count: Cell<u64>,
-    log_rate_limit: RefCell<LogLimit>,
 }
 
 /// What a socket's task shares with the rest of its connection.
@@ -125,7 +123,6 @@ impl Conn {
             next_tcp_counters_read_at: Cell::default(),
             verifies_polls_on_arrival: Cell::default(),
             unmatched_reply_count: Cell::default(),
-            log_rate_limit: RefCell::default(),
         });
         shared.with_client(|_, _| ());
         monoio::spawn(run_timer(shared.clone()));
@@ -296,24 +293,14 @@ impl ConnState {
             ClientOutput::Stray { size } => {
                 let total = self.unmatched_reply_count.get() + 1;
                 self.unmatched_reply_count.set(total);
-                if let Some(left_out) = self.log_rate_limit.borrow_mut().allow(Instant::now()) {
-                    tracing::warn!(
-                        %cluster, size, total, left_out,
-                        "a reply to no outstanding request was ignored"
-                    );
-                }
+                tracing::warn!(%cluster, size, total, "a reply to no outstanding request was ignored");
             }
             ClientOutput::NodeUnreachable(error) => {
-                if let Some(left_out) = self.log_rate_limit.borrow_mut().allow(Instant::now()) {
-                    let advice = match error.is_tls() {
-                        true => "change what the error names",
-                        false => "start the node, or list every node in addresses",
-                    };
-                    tracing::warn!(
-                        %cluster, %error, left_out, advice,
-                        "a node of the cluster cannot be reached"
-                    );
-                }
+                let advice = match error.is_tls() {
+                    true => "change what the error names",
+                    false => "start the node, or list every node in addresses",
+                };
+                tracing::warn!(%cluster, %error, advice, "a node of the cluster cannot be reached");
             }
         }
     }

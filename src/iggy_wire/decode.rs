@@ -113,6 +113,7 @@ pub struct Login {
 
 impl Expect {
     /// The replies to the requests that manage a cluster, for the fuzzer.
+    #[cfg(any(test, feature = "fuzz"))]
     pub(super) const MANAGED: [Expect; 10] = [
         Expect::Done(OP_STORE_OFFSET),
         Expect::Groups,
@@ -300,8 +301,12 @@ pub(super) fn decode_payload(
 
 /// For the fuzzer: takes `body` for each reply of server 0.10 and for each reply about groups, and
 /// returns the records in it.
-#[doc(hidden)]
-pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Bytes) -> Vec<Polled> {
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn decode_all_0_10(
+    expectations: &[Expect],
+    header: &ReplyHeader,
+    body: &Bytes,
+) -> Vec<Polled> {
     use super::v010::reply;
     let _ = (reply::bound(body), reply::route(body), super::grants::Grants::decode(body));
     for expect in expectations {

@@ -196,8 +196,9 @@ impl ReplyHeader {
 }
 
 impl EvictionHeader {
-    /// Encodes the header. Only a server, such as the built-in broker, needs this.
-    pub fn encode(&self) -> HeaderBytes {
+    /// Encodes the header, as a server would.
+    #[cfg(test)]
+    pub(crate) fn encode(&self) -> HeaderBytes {
         let mut h = [0; HEADER_LEN];
         put::<48, 4, 256>(&mut h, 256u32.to_le_bytes());
         put::<60, 1, 256>(&mut h, [COMMAND_EVICTION]);

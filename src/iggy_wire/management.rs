@@ -23,7 +23,6 @@ use super::decode::{self, Expect, StreamTotals};
 use super::dialect::Dialect;
 use super::encode::{UnfinishedRequest, buffer_with_blank_header, encode_topic_options};
 use super::error::WireError;
-use super::frame::{OP_NON_REPLICATED, ReplyHeader};
 use super::grants::Query;
 use super::layout::{Reader, put_consumer, put_name, put_short};
 use super::v010;

@@ -51,8 +51,7 @@ pub struct Run {
     record_index: RunIndex,
     next_offset: u64,
     last_record: TrailingRecord,
-    /// The record before the last one. It is `None` if there is none, or if [`Run::without_last`]
-    /// has been called.
+    /// The record before the last one. It is `None` if there is none.
     second_last_record: Option<TrailingRecord>,
 }
 
@@ -85,11 +84,9 @@ struct RecordPrefix {
     checksum_state_count: usize,
 }
 
-/// Describes one of the last two records of a run, so that the last can be read or dropped without
-/// a scan.
+/// Describes one of the last two records of a run, so that the last can be read without a scan.
 #[derive(Clone, Copy, Debug)]
 struct TrailingRecord {
-    first_offset: u64,
     /// The number of messages in the record, including any at its start that the poll did not
     /// return.
     message_count: u32,
@@ -250,17 +247,6 @@ impl Run {
     /// Returns when the server appended the last record, and the bytes of its last message.
     pub(crate) fn last_append_time_and_message_len(&self) -> (u64, usize) {
         (self.last_record.appended_at, self.last_record.last_frame_len)
-    }
-
-    /// Drops the last record. Returns `None` if it is the only one, or if this was called before.
-    pub fn without_last(mut self) -> Option<Run> {
-        let second_last = self.second_last_record.take()?;
-        let rest = self.unsent_bytes.len().checked_sub(self.last_record.len_with_header)?;
-        self.unsent_bytes.truncate(rest);
-        self.record_index.later.pop();
-        self.next_offset = self.last_record.first_offset;
-        self.last_record = second_last;
-        Some(self)
     }
 
     /// Drops the messages below `offset`. Returns `None` if no message is left.
@@ -801,9 +787,6 @@ mod tests {
         };
         assert_eq!((seen(run.first()), seen(run.last())), (Some((7, 1)), Some((8, 2))));
         assert_eq!(run.last_and_rest(), (256 + 51, 256 + 51));
-        let short = run.without_last().unwrap();
-        assert_eq!((short.next_offset(), seen(short.last())), (8, Some((7, 1))));
-        assert!(short.without_last().is_none());
     }
 
     #[test]

@@ -2,12 +2,11 @@
 //! faults, reads and writes logs directly, and stops and restarts the broker.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use iggy_binary_protocol::{EvictionReason, WireName, WireOptions, encode_user_headers};
@@ -93,7 +92,6 @@ impl Control {
     }
 
     /// Changes the switches of server 0.8, for this project's own tests.
-    #[doc(hidden)]
     pub fn old_behaviour<T>(&self, change: impl FnOnce(&mut OldBehaviour) -> T) -> T {
         change(&mut self.core().v0_8)
     }
@@ -213,7 +211,6 @@ impl Control {
     }
 
     /// Sets how long the hash of a password login keeps the node from answering anybody.
-    #[doc(hidden)]
     pub fn set_hash_time(&self, time: Duration) {
         self.shared.hashing.set_cost(time);
     }
@@ -367,7 +364,6 @@ impl Control {
 
     /// Like [`Control::recreate`], but the deleted topic answers the polls of 0.9, and sends are
     /// refused, until [`Control::finish_removal`]. A real server does so while it removes files.
-    #[doc(hidden)]
     pub fn recreate_before_removal(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
         self.change_topic(stream, topic, |topic| {
             let deleted = replace_with_new_topic(topic);
@@ -378,7 +374,6 @@ impl Control {
     }
 
     /// Ends what [`Control::recreate_before_removal`] has begun.
-    #[doc(hidden)]
     pub fn finish_removal(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
         self.with_topic(stream, topic, |topic| {
             topic.partitions.iter_mut().for_each(|it| it.log.awaiting_removal = None);

@@ -60,7 +60,6 @@ pub use self::messages::LateSend;
 pub use self::nodes::Nodes;
 pub use self::producer::Producer;
 pub use self::server::{Server, ServerOptions};
-#[doc(hidden)]
 pub use self::v0_8::OldBehaviour;
 pub use self::v0_10::Behaviour;
 pub use self::version::ServerVersion;

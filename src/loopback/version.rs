@@ -4,7 +4,6 @@ use std::fmt;
 
 /// A release of the Iggy server. Each has a protocol of its own and refuses the other's login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-#[non_exhaustive]
 pub enum ServerVersion {
     /// Protocol 0.11.0
     #[default]

@@ -95,7 +95,8 @@ impl ResolverThread {
     }
 
     /// Names are looked up by `look_up`.
-    pub fn with(look_up: impl Fn(&str) -> Answer + Send + Sync + 'static) -> ResolverThread {
+    #[cfg(test)]
+    pub(crate) fn with(look_up: impl Fn(&str) -> Answer + Send + Sync + 'static) -> ResolverThread {
         ResolverThread(service::start(Arc::new(look_up)).map_err(|error| error.to_string()))
     }
 }

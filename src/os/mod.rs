@@ -8,7 +8,6 @@ pub(crate) mod child;
 pub(crate) mod clock;
 pub(crate) mod environment;
 pub(crate) mod limits;
-pub(crate) mod log_limit;
 pub(crate) mod mailbox;
 pub(crate) mod notify;
 pub(crate) mod pin;

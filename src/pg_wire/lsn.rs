@@ -11,11 +11,6 @@ impl Lsn {
     /// `0/0`, which no record has. Postgres uses it for "none".
     pub const INVALID: Lsn = Lsn(0);
 
-    /// Whether this is `0/0`.
-    pub fn is_invalid(self) -> bool {
-        self == Lsn::INVALID
-    }
-
     /// Bytes from `earlier` to here; zero if it is not earlier.
     pub fn bytes_since(self, earlier: Lsn) -> u64 {
         self.0.saturating_sub(earlier.0)

@@ -10,31 +10,18 @@
 //! 'W' format:1 count:2 ( format:2 ) ...      CopyBoth begins; 'd' messages are the caller's
 //! ```
 
-use super::error::{Notice, PgWireError, ServerError};
+use super::error::{PgWireError, ServerError};
 use super::frame::Frame;
 use super::reader::Reader;
 
 /// The memory limit of one result, in bytes.
 pub const MOST_ANSWER_BYTES: usize = 64 << 20;
-/// The most notices that are kept until they are taken. Further ones are only counted.
-pub const MOST_NOTICES: usize = 64;
 
 /// A simple query.
 pub fn encode_query(sql: &str) -> Vec<u8> {
     // The server refuses a query with an embedded NUL. Cutting the text there would run a partial
     // statement.
     Frame::new(b'Q').bytes(sql.as_bytes()).u8(0).end()
-}
-
-/// One statement with text parameters (`$1`, …; `None` is NULL), unnamed, read to its end:
-/// Parse, Bind, Describe, Execute and Sync in one write. The server infers parameter types.
-pub fn encode_extended(sql: &str, parameters: &[Option<&str>]) -> Result<Vec<u8>, PgWireError> {
-    let mut bytes = parse("", sql);
-    bytes.extend(bind("", "", parameters)?);
-    bytes.extend(describe_portal(""));
-    bytes.extend(execute("", 0));
-    bytes.extend(sync());
-    Ok(bytes)
 }
 
 /// Prepares `sql` under a name; the empty name is replaced by the next Parse.
@@ -92,9 +79,9 @@ pub fn describe_portal(portal: &str) -> Vec<u8> {
     Frame::new(b'D').u8(b'P').text(portal).end()
 }
 
-/// Runs a portal; `most_rows` 0 is all of them, else PortalSuspended may end the answer.
-pub fn execute(portal: &str, most_rows: u32) -> Vec<u8> {
-    Frame::new(b'E').text(portal).u32(most_rows).end()
+/// Runs a portal to its end.
+pub fn execute(portal: &str) -> Vec<u8> {
+    Frame::new(b'E').text(portal).u32(0).end()
 }
 
 /// Ends a sequence of extended messages; the server answers with ReadyForQuery.
@@ -147,10 +134,6 @@ pub struct Collector {
     open: Option<Rows>,
     failed: Option<ServerError>,
     bytes: usize,
-    notices: Vec<Notice>,
-    notices_lost: u64,
-    /// Columns of a portal that stopped at its row limit: they are not described again.
-    suspended: Option<Vec<String>>,
 }
 
 impl Collector {
@@ -165,42 +148,26 @@ impl Collector {
             b'T' => self.description(body)?,
             b'D' => self.row(body)?,
             b'C' | b'I' => self.statement_done(),
-            b's' => {
-                let rows = self.open.take().unwrap_or_default();
-                self.suspended = Some(rows.columns.clone());
-                self.done.push(rows);
-            }
             b'E' => {
                 let error = ServerError::parse(body)?;
                 if error.is_fatal() {
-                    self.reset();
+                    *self = Collector::new();
                     return Ok(Some(QueryEnd::Failed(error)));
                 }
                 // Keep the first error, because later ones are its consequences.
                 self.failed.get_or_insert(error);
             }
-            b'N' => self.notice(body)?,
             b'W' => return Ok(Some(QueryEnd::CopyBoth)),
             b'Z' => return Ok(Some(self.ready())),
             // CopyDone; ParseComplete, BindComplete, CloseComplete, NoData, parameter types;
-            // settings and notifications, which may come at any time.
-            b'c' | b'1' | b'2' | b'3' | b'n' | b't' | b'S' | b'A' => {}
+            // notices, settings and notifications, which may come at any time.
+            b'c' | b'1' | b'2' | b'3' | b'n' | b't' | b'N' | b'S' | b'A' => {}
             _ => {
                 let during = "in the answer to a query";
                 return Err(PgWireError::UnexpectedTag { tag, during });
             }
         }
         Ok(None)
-    }
-
-    /// Whether the last answer ended at its row limit, with more to come.
-    pub fn is_suspended(&self) -> bool {
-        self.suspended.is_some()
-    }
-
-    /// The notices since the last call, and the number that were dropped.
-    pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
-        (std::mem::take(&mut self.notices), std::mem::take(&mut self.notices_lost))
     }
 
     fn description(&mut self, body: &[u8]) -> Result<(), PgWireError> {
@@ -218,16 +185,12 @@ impl Collector {
             rows.columns.push(name.to_owned());
         }
         reader.end("row description")?;
-        self.suspended = None;
         self.open = Some(rows);
         Ok(())
     }
 
     fn row(&mut self, body: &[u8]) -> Result<(), PgWireError> {
         self.charge(body.len())?;
-        if self.open.is_none() {
-            self.open = self.resumed();
-        }
         let Some(rows) = self.open.as_mut() else {
             let during = "before the description of its columns";
             return Err(PgWireError::UnexpectedTag { tag: b'D', during });
@@ -251,40 +214,13 @@ impl Collector {
     }
 
     fn statement_done(&mut self) {
-        let rows = self.open.take().or_else(|| self.resumed()).unwrap_or_default();
+        let rows = self.open.take().unwrap_or_default();
         self.done.push(rows);
     }
 
-    fn resumed(&mut self) -> Option<Rows> {
-        self.suspended.take().map(|columns| Rows { columns, rows: Vec::new() })
-    }
-
-    fn notice(&mut self, body: &[u8]) -> Result<(), PgWireError> {
-        let notice = Notice::parse(body)?;
-        if self.notices.len() < MOST_NOTICES {
-            self.notices.push(notice);
-        } else {
-            self.notices_lost = self.notices_lost.saturating_add(1);
-        }
-        Ok(())
-    }
-
     fn ready(&mut self) -> QueryEnd {
-        let done = std::mem::take(&mut self.done);
-        let failed = self.failed.take();
-        let suspended = self.suspended.take();
-        self.reset();
-        self.suspended = suspended;
+        let Collector { done, failed, .. } = std::mem::take(self);
         failed.map_or(QueryEnd::Done(done), QueryEnd::Failed)
-    }
-
-    /// Resets everything but the pending notices.
-    fn reset(&mut self) {
-        self.done.clear();
-        self.open = None;
-        self.failed = None;
-        self.bytes = 0;
-        self.suspended = None;
     }
 
     fn charge(&mut self, bytes: usize) -> Result<(), PgWireError> {
@@ -411,30 +347,6 @@ mod tests {
     }
 
     #[test]
-    fn notices_are_kept_up_to_a_bound() {
-        let mut collector = Collector::new();
-        for _ in 0..MOST_NOTICES + 3 {
-            assert_eq!(collector.push(b'N', b"VWARNING\0C01000\0Mcare\0\0"), Ok(None));
-        }
-        let (notices, lost) = collector.take_notices();
-        assert_eq!((notices.len(), lost), (MOST_NOTICES, 3));
-        assert_eq!(notices[0].message, "care");
-        assert_eq!(collector.take_notices(), (vec![], 0));
-    }
-
-    #[test]
-    fn a_suspended_portal_goes_on_with_the_same_columns() {
-        let mut collector = Collector::new();
-        let first = [&description(&["a"])[..], &row(&[Some(b"1")]), b"s\0\0\0\x04", READY].concat();
-        assert_eq!(done(run(&mut collector, &first))[0].rows.len(), 1);
-        assert!(collector.is_suspended());
-        let last = [&row(&[Some(b"2")])[..], &complete("SELECT 1"), READY].concat();
-        let rows = done(run(&mut collector, &last));
-        assert_eq!((rows[0].columns[0].as_str(), rows[0].rows.len()), ("a", 1));
-        assert!(!collector.is_suspended());
-    }
-
-    #[test]
     fn rows_that_contradict_their_description_are_refused() {
         let described = description(&["a"]);
         for bad in [row(&[]), row(&[None, None]), description(&["b"])] {
@@ -459,7 +371,10 @@ mod tests {
 
     #[test]
     fn an_extended_query_keeps_values_apart_from_the_text() {
-        let bytes = encode_extended("select $1", &[Some("it's"), None]).unwrap();
+        let bound = bind("", "", &[Some("it's"), None]).unwrap();
+        let bytes =
+            [parse("", "select $1"), bound, describe_portal(""), execute(""), sync().into()]
+                .concat();
         let tags: Vec<u8> = Messages::new(&bytes).map(|(tag, _)| tag).collect();
         assert_eq!(tags, b"PBDES");
         let (_, bound) = Messages::new(&bytes).nth(1).unwrap();

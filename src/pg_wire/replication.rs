@@ -137,19 +137,6 @@ pub fn terminate() -> [u8; 5] {
     *b"X\0\0\0\x04"
 }
 
-/// What CREATE_REPLICATION_SLOT does with the MVCC snapshot that shows the database as of the new
-/// replication slot's start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SlotSnapshot {
-    /// The snapshot is discarded.
-    #[default]
-    Nothing,
-    /// The snapshot is exported under a name, and stays valid until this connection's next command.
-    Export,
-    /// The current transaction of this connection uses the snapshot.
-    Use,
-}
-
 /// The options for creating a logical replication slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotOptions {
@@ -158,8 +145,6 @@ pub struct SlotOptions {
     /// Whether the replication slot is synchronized to standbys. The option is omitted for servers
     /// before 17.
     pub failover: bool,
-    /// Whether the MVCC snapshot at the replication slot's start is discarded, exported or used.
-    pub snapshot: SlotSnapshot,
 }
 
 /// The command that asks for the server's system identifier, timeline and end of WAL.
@@ -173,33 +158,18 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
     let slot = quote_identifier(slot);
     let plugin = quote_identifier(plugin);
     let temporary = if options.temporary { " TEMPORARY" } else { "" };
-    let has_option_list = version >= 150_000;
-    let snapshot = match (options.snapshot, has_option_list) {
-        (SlotSnapshot::Nothing, true) => "SNAPSHOT 'nothing'",
-        (SlotSnapshot::Export, true) => "SNAPSHOT 'export'",
-        (SlotSnapshot::Use, true) => "SNAPSHOT 'use'",
-        (SlotSnapshot::Nothing, false) => "NOEXPORT_SNAPSHOT",
-        (SlotSnapshot::Export, false) => "EXPORT_SNAPSHOT",
-        (SlotSnapshot::Use, false) => "USE_SNAPSHOT",
+    let option_list = match version {
+        ..150_000 => "NOEXPORT_SNAPSHOT",
+        170_000.. if options.failover => "(SNAPSHOT 'nothing', FAILOVER true)",
+        _ => "(SNAPSHOT 'nothing')",
     };
-    let failover = if options.failover && version >= 170_000 { ", FAILOVER true" } else { "" };
-    let (open, close) = if has_option_list { ("(", ")") } else { ("", "") };
-    format!(
-        "CREATE_REPLICATION_SLOT {slot}{temporary} LOGICAL {plugin} \
-         {open}{snapshot}{failover}{close}"
-    )
+    format!("CREATE_REPLICATION_SLOT {slot}{temporary} LOGICAL {plugin} {option_list}")
 }
 
 /// The command that makes the server synchronize a replication slot to its standbys. It needs
 /// Postgres 17 or later.
 pub(crate) fn enable_failover_sql(slot: &str) -> String {
     format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", quote_identifier(slot))
-}
-
-/// The command that drops a replication slot. With `wait`, it waits until the slot is inactive.
-pub fn drop_slot_sql(slot: &str, wait: bool) -> String {
-    let wait = if wait { " WAIT" } else { "" };
-    format!("DROP_REPLICATION_SLOT {}{wait}", quote_identifier(slot))
 }
 
 /// The command that starts streaming from a logical replication slot. It quotes the option values;
@@ -411,16 +381,11 @@ mod tests {
         assert_eq!(sql(140_009), format!("{head} NOEXPORT_SNAPSHOT"));
         assert_eq!(sql(150_018), format!("{head} (SNAPSHOT 'nothing')"));
         assert_eq!(sql(170_002), format!("{head} (SNAPSHOT 'nothing', FAILOVER true)"));
-        let options = SlotOptions {
-            temporary: true,
-            snapshot: SlotSnapshot::Export,
-            ..SlotOptions::default()
-        };
+        let options = SlotOptions { temporary: true, ..SlotOptions::default() };
         assert_eq!(
             create_slot_sql("a", "p", options, 180_004),
-            "CREATE_REPLICATION_SLOT \"a\" TEMPORARY LOGICAL \"p\" (SNAPSHOT 'export')"
+            "CREATE_REPLICATION_SLOT \"a\" TEMPORARY LOGICAL \"p\" (SNAPSHOT 'nothing')"
         );
-        assert_eq!(drop_slot_sql("a", true), "DROP_REPLICATION_SLOT \"a\" WAIT");
     }
 
     #[test]

@@ -17,9 +17,8 @@ use std::fmt;
 
 pub use super::auth::ChannelBinding;
 use super::auth::{Auth, AuthCredentials, AuthStep};
-use super::error::{Notice, PgWireError, ServerError};
+use super::error::{PgWireError, ServerError};
 use super::frame::Frame;
-use super::query::MOST_NOTICES;
 use super::reader::Reader;
 pub use super::startup_error::StartupError;
 use crate::secret::Secret;
@@ -64,7 +63,7 @@ pub enum StartupSslMode {
 }
 
 /// The parameters of a new connection.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct StartupConfig {
     /// Role.
     pub user: String,
@@ -82,21 +81,10 @@ pub struct StartupConfig {
     pub channel_binding: ChannelBinding,
     /// Send a cleartext password without TLS on request, which is safe on a Unix socket.
     pub cleartext_allowed_without_tls: bool,
-}
-
-impl fmt::Debug for StartupConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StartupConfig")
-            .field("user", &self.user)
-            .field("database", &self.database)
-            .field("password", &self.password.as_ref().map(|_| "hidden"))
-            .field("replication", &self.replication)
-            .field("application_name", &self.application_name)
-            .field("ssl", &self.ssl)
-            .field("channel_binding", &self.channel_binding)
-            .field("cleartext_allowed_without_tls", &self.cleartext_allowed_without_tls)
-            .finish()
-    }
+    /// libpq's `options`. The server applies them first, so the pinned settings override them.
+    pub options: String,
+    /// Whether the session pins only its encoding, which a pooler keeps for each client.
+    pub may_be_pooled: bool,
 }
 
 /// What the driver does next.
@@ -162,9 +150,6 @@ impl ServerInfo {
 /// The start-up state machine of one session. It is kept across a reconnect that it requests.
 pub struct Startup {
     config: StartupConfig,
-    /// libpq's `options`. The server applies them first, so `settings` override them.
-    options: String,
-    settings: &'static [(&'static str, &'static str)],
     phase: StartupPhase,
     /// Whether this is the second attempt, with the opposite TLS choice.
     second: bool,
@@ -174,8 +159,6 @@ pub struct Startup {
     end_point: Option<Vec<u8>>,
     auth: Auth,
     info: ServerInfo,
-    cancel_key: Option<Vec<u8>>,
-    notices: Vec<Notice>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,19 +174,14 @@ enum StartupPhase {
 /// `3.0`.
 const PROTOCOL: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
-const CANCEL_REQUEST: u32 = 80_877_102;
 /// The most settings that a server may report. Postgres 18 reports 15.
 const MOST_PARAMETERS: usize = 256;
-/// Longest key of a cancel request the protocol allows.
-const LONGEST_CANCEL_KEY: usize = 256;
 
 impl Startup {
     /// Creates the state machine for one session.
     pub fn new(config: StartupConfig) -> Startup {
         Startup {
             config,
-            options: String::new(),
-            settings: PINNED_SETTINGS,
             phase: StartupPhase::Fresh,
             second: false,
             earlier: None,
@@ -211,16 +189,7 @@ impl Startup {
             end_point: None,
             auth: Auth::default(),
             info: ServerInfo::default(),
-            cancel_key: None,
-            notices: Vec::new(),
         }
-    }
-
-    /// Adds libpq's `options`. A session that `may_be_pooled` sets only its encoding, which a
-    /// pooler keeps for each client.
-    pub(crate) fn with_options(self, options: &str, may_be_pooled: bool) -> Startup {
-        let settings = if may_be_pooled { &[("client_encoding", "UTF8")] } else { PINNED_SETTINGS };
-        Startup { options: options.to_owned(), settings, ..self }
     }
 
     /// Starts on a connected socket. Call it again after [`Step::Reconnect`].
@@ -229,8 +198,6 @@ impl Startup {
         self.end_point = None;
         self.auth = Auth::default();
         self.info = ServerInfo::default();
-        self.cancel_key = None;
-        self.notices.clear();
         match self.config.ssl {
             StartupSslMode::Direct => {
                 self.phase = StartupPhase::Handshake;
@@ -302,19 +269,6 @@ impl Startup {
         step
     }
 
-    /// Takes the notices received so far.
-    pub fn take_notices(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.notices)
-    }
-
-    /// The CancelRequest for this session. It is sent on a separate connection in place of a
-    /// StartupMessage, and the server then closes that connection.
-    pub fn cancel_request(&self) -> Option<Vec<u8>> {
-        let key = self.cancel_key.as_deref()?;
-        let frame = Frame::untagged().u32(CANCEL_REQUEST).u32(self.info.backend_pid);
-        Some(frame.bytes(key).end())
-    }
-
     fn start_session(&mut self) -> Step {
         self.phase = StartupPhase::Authentication;
         let config = &self.config;
@@ -323,10 +277,14 @@ impl Startup {
             settings.push(("replication", "database"));
         }
         settings.push(("application_name", &config.application_name));
-        if !self.options.is_empty() {
-            settings.push(("options", &self.options));
+        if !config.options.is_empty() {
+            settings.push(("options", &config.options));
         }
-        settings.extend(self.settings);
+        settings.extend(if config.may_be_pooled {
+            &[("client_encoding", "UTF8")]
+        } else {
+            PINNED_SETTINGS
+        });
         let frame =
             settings.iter().fold(Frame::untagged().u32(PROTOCOL), |frame, (name, value)| {
                 frame.text(name).text(value)
@@ -362,16 +320,8 @@ impl Startup {
     fn settling(&mut self, tag: u8, body: &[u8]) -> Result<Step, StartupError> {
         match tag {
             b'S' => self.parameter(body)?,
-            b'K' => {
-                let mut reader = Reader::new(body);
-                self.info.backend_pid = reader.u32("process of a session")?;
-                let key = reader.rest();
-                if key.len() > LONGEST_CANCEL_KEY {
-                    let seen = format!("{} bytes", key.len());
-                    return Err(invalid("key of a session", seen, "at most 256 bytes"));
-                }
-                self.cancel_key = Some(key.to_vec());
-            }
+            // The key that follows is for cancel requests, which this client never sends.
+            b'K' => self.info.backend_pid = Reader::new(body).u32("process of a session")?,
             b'Z' => {
                 self.phase = StartupPhase::Ended;
                 self.info.tls = self.tls;
@@ -391,13 +341,7 @@ impl Startup {
     /// Handles messages that do not change the state.
     fn aside(&mut self, tag: u8, body: &[u8], during: &'static str) -> Result<Step, StartupError> {
         match tag {
-            b'N' => {
-                let notice = Notice::parse(body)?;
-                if self.notices.len() < MOST_NOTICES {
-                    self.notices.push(notice);
-                }
-                Ok(Step::Continue)
-            }
+            b'N' => Ok(Step::Continue),
             b'v' => {
                 // The client requests 3.0 without extensions, so there is nothing lower to
                 // negotiate.

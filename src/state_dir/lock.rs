@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use procfs::process::Process;
+use procfs::{Lock, LockType};
+
 use super::open_lock_file;
 use crate::statefile::names;
 
@@ -22,7 +25,7 @@ const GRACE: Duration = Duration::from_millis(200);
 /// Time between two tries.
 const RETRY: Duration = Duration::from_millis(50);
 /// `PF_EXITING` in the flags of `/proc/<pid>/stat`.
-const EXITING: u64 = 0x4;
+const EXITING: u32 = 0x4;
 /// SIGKILL in the masks of `/proc/<pid>/status`.
 const KILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
@@ -107,17 +110,10 @@ fn wait_limit(dir: &Path, written: Option<u32>) -> Duration {
 /// taken, because that could fail a daemon that starts meanwhile.
 pub fn holder(dir: &Path) -> Option<u32> {
     let lock = fs::metadata(lock_path(dir)).ok()?;
-    let major = libc::major(lock.dev());
-    let minor = libc::minor(lock.dev());
-    let place = format!("{major:02x}:{minor:02x}:{}", lock.ino());
-    let locks = fs::read_to_string("/proc/locks").ok()?;
-    // `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`
-    locks.lines().find_map(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        let is_flock = fields.next() == Some("FLOCK");
-        let pid = fields.nth(2)?.parse().ok()?;
-        (is_flock && fields.next() == Some(&place)).then_some(pid)
-    })
+    let place = (libc::major(lock.dev()), libc::minor(lock.dev()), lock.ino());
+    let is_ours =
+        |it: &Lock| it.lock_type == LockType::FLock && (it.devmaj, it.devmin, it.inode) == place;
+    procfs::locks().ok()?.into_iter().find(is_ours)?.pid?.try_into().ok()
 }
 
 /// The process id in the lock file.
@@ -130,19 +126,11 @@ fn written_holder(file: &mut fs::File) -> Option<u32> {
 
 /// Whether a process exists and is not exiting.
 fn is_alive(pid: u32) -> bool {
-    let proc = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}"));
-    let (Ok(stat), Ok(status)) = (proc("stat"), proc("status")) else { return false };
-    // `4711 (any name) S 1 …`, the flags are seven fields after the state.
-    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let mut fields = fields.split_whitespace();
-    let is_dead = matches!(fields.next(), Some("Z" | "X") | None);
-    let flags: u64 = fields.nth(5).and_then(|flags| flags.parse().ok()).unwrap_or(0);
-    let is_killed = status
-        .lines()
-        .filter_map(|line| line.strip_prefix("SigPnd:").or(line.strip_prefix("ShdPnd:")))
-        .filter_map(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .any(|mask| mask & KILL_BIT != 0);
-    !(is_dead || is_killed || flags & EXITING != 0)
+    let Ok(process) = Process::new(pid.cast_signed()) else { return false };
+    let (Ok(stat), Ok(status)) = (process.stat(), process.status()) else { return false };
+    let is_dead = matches!(stat.state, 'Z' | 'X');
+    let is_killed = (status.sigpnd | status.shdpnd) & KILL_BIT != 0;
+    !(is_dead || is_killed || stat.flags & EXITING != 0)
 }
 
 #[cfg(test)]

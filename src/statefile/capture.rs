@@ -132,12 +132,6 @@ impl CaptureState {
         self
     }
 
-    /// Records a destination's creation time and returns the previous one. At the limit, the oldest
-    /// other destination is evicted.
-    pub fn meet(&mut self, topic: &TopicName, created_at: u64) -> Option<u64> {
-        super::routed::record_destination(&mut self.destinations, topic, created_at)
-    }
-
     /// Records and counts a gap. At the limit, the oldest record is evicted. An empty range is
     /// widened to one byte.
     pub fn record_gap(&mut self, mut gap: LsnGap) {
@@ -203,17 +197,6 @@ pub(super) fn check(capture: &CaptureState) -> Result<(), Fault> {
 mod tests {
     use super::super::samples::full_capture;
     use super::*;
-
-    #[test]
-    fn endless_destinations_keep_the_youngest() {
-        let mut capture = CaptureState { destinations: BTreeMap::new(), ..full_capture() };
-        let day = |n: u64| TopicName::new("days", &n.to_string());
-        for n in 0..MAX_DESTINATIONS as u64 + 2 {
-            assert_eq!(capture.meet(&day(n), n), None);
-        }
-        assert_eq!(capture.destinations.len(), MAX_DESTINATIONS);
-        assert_eq!([2, 1].map(|n| capture.meet(&day(n), n)), [Some(2), None]);
-    }
 
     #[test]
     fn endless_gaps_keep_the_latest_records_and_count_all() {

@@ -12,9 +12,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 pub(super) use capture::winners as newest_slot_entries;
-pub use capture::{
-    CaptureCountersReport, CaptureReport, LsnGapReport, UnfinishedReport, lsn_text, newest_captures,
-};
+pub use capture::{CaptureCountersReport, CaptureReport, LsnGapReport, UnfinishedReport, lsn_text};
 
 use super::format::{Fault, FormatError};
 use super::{Counters, FeedState, StateFile};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::guarded::GuardedTable;
 use super::snapshots::Snapshots;
-use super::{CaptureCounters, CaptureState, MAX_DESTINATIONS};
+use super::{CaptureCounters, CaptureState};
 use crate::batch::TopicName;
 
 /// The kind of the entry with the destination offsets of `exactly_once`. No source has it.
@@ -153,25 +153,4 @@ impl DeliveryState {
             ..slot
         }
     }
-}
-
-/// Forgets the oldest topics until a state file can hold the others and `room` further ones.
-fn keep_newest_destinations(known: &mut BTreeMap<TopicName, u64>, room: usize) {
-    while known.len() + room > MAX_DESTINATIONS
-        && let Some((oldest, _)) = known.iter().min_by_key(|(_, created_at)| **created_at)
-    {
-        known.remove(&oldest.clone());
-    }
-}
-
-/// Records when a destination was created and returns the time known before. At
-/// [`MAX_DESTINATIONS`] the oldest topic is forgotten.
-pub(crate) fn record_destination(
-    known: &mut BTreeMap<TopicName, u64>,
-    topic: &TopicName,
-    created_at: u64,
-) -> Option<u64> {
-    let room = usize::from(!known.contains_key(topic));
-    keep_newest_destinations(known, room);
-    known.insert(topic.clone(), created_at)
 }

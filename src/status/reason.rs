@@ -133,8 +133,8 @@ reasons! {
         "skip the message, which <to> then never gets: run `tidegate state rebuild --config \
          <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
          <position+1>`<start>";
-    /// The buffers are too small for all partitions. The daemon no longer reports this, and the
-    /// constant remains for programs that name it.
+    /// The buffers are too small for all partitions. No source reports this.
+    #[cfg(test)]
     BUFFERS_SHORT = Running "buffers_short",
         "the buffers are too small for all partitions" =>
         "raise max_buffered_bytes",

@@ -14,9 +14,6 @@ pub(crate) struct SlotStatus {
     pub database: Arc<str>,
     /// How many rows of the first incomplete transaction are acked.
     pub position_rows: u64,
-    /// The position on disk, for the simulator.
-    #[cfg(test)]
-    pub durable_position: u64,
     /// The end of the last transaction that was read.
     pub received: u64,
     /// The LSN last confirmed to the server; 0 while no stream is open.

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::Path;
 
 use crate::config::{Decoder, EnvelopePlan, Operations, TableSelection};
-use crate::ingest::postgres_cdc::{
-    Envelope, EnvelopeOptions, Item, Op, Position, Rendered, Row, Spill, Stream, StreamSettings,
-};
+use crate::ingest::postgres::envelope::{Envelope, EnvelopeOptions, Rendered};
+use crate::ingest::postgres::row::Row;
+use crate::ingest::postgres_cdc::{Item, Op, Position, Spill, Stream, StreamSettings};
 use crate::pg_wire::Lsn;
 use serde_json::Value;
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidegate::config::postgres::{ChannelBinding, TargetSession};
+use tidegate::config::postgres::TargetSession;
 use tidegate::config::{PostgresHost, RootCert, SslMode};
-use tidegate::internals::{PgConnError, PgEvent, PgLink, PgLinkError, TlsFault};
+use tidegate::internals::{PgCommand, PgConnError, PgEvent, PgLink, PgLinkError, TlsFault};
 use tidegate::pg_wire::replication;
-use tidegate::pg_wire::startup::StartupError;
+use tidegate::pg_wire::startup::{ChannelBinding, StartupError};
 
 use crate::support::pg_client::{
     Client, LONG, on_both, plan, plan_to, plan_to_socket, resolver, shared_server, with,
@@ -151,16 +151,23 @@ fn a_link_asks_and_answers_and_ends_a_question_that_takes_too_long() {
         let plan = Arc::new(plan(shared_server()));
         let mut link = PgLink::open(plan, false, resolver()).await.expect("a link");
         assert_eq!(link.server().parameters["TimeZone"], "UTC");
-        let rows = link.query("SELECT 1 + 1").await.expect("an answer");
+        let rows = link
+            .ask_within(PgCommand::Query("SELECT 1 + 1".into()), LONG)
+            .await
+            .expect("an answer");
         assert_eq!(rows[0].rows, [[Some("2".to_owned())]]);
-        let refused = link.query("SELECT nonsense").await.unwrap_err();
+        let refused =
+            link.ask_within(PgCommand::Query("SELECT nonsense".into()), LONG).await.unwrap_err();
         assert!(matches!(refused, PgLinkError::Server(_)), "{refused}");
         let begun = Instant::now();
         let limit = Duration::from_millis(200);
-        let late = link.query_within("SELECT pg_sleep(20)", limit).await.unwrap_err();
+        let late = link
+            .ask_within(PgCommand::Query("SELECT pg_sleep(20)".into()), limit)
+            .await
+            .unwrap_err();
         assert_eq!(late, PgLinkError::TimedOut(limit));
         assert!(begun.elapsed() < Duration::from_secs(5));
-        let after = link.query("SELECT 1").await.unwrap_err();
+        let after = link.ask_within(PgCommand::Query("SELECT 1".into()), LONG).await.unwrap_err();
         assert_eq!(after, PgLinkError::Conn(PgConnError::Closed));
         link.close().await;
     });

@@ -18,13 +18,13 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tidegate::pg_wire::end_point::server_end_point;
 use tidegate::pg_wire::frame::{HEADER, Messages, Prefix, prefix};
 use tidegate::pg_wire::query::{
-    Collector, QueryEnd, Rows, bind, describe_portal, encode_extended, encode_query, execute,
-    parse, quote_identifier, quote_literal, sync,
+    Collector, QueryEnd, Rows, bind, describe_portal, encode_query, execute, parse,
+    quote_identifier, quote_literal, sync,
 };
 use tidegate::pg_wire::replication::{
-    Identity, Replication, SlotCreated, SlotOptions, copy_done, create_slot_sql, drop_slot_sql,
-    identify_system, parse as parse_replication, publication_list, read_timeline_history,
-    start_replication_sql, status_update, terminate, timeline_history_sql,
+    Identity, Replication, SlotCreated, SlotOptions, copy_done, create_slot_sql, identify_system,
+    parse as parse_replication, publication_list, read_timeline_history, start_replication_sql,
+    status_update, terminate, timeline_history_sql,
 };
 use tidegate::pg_wire::startup::{
     ChannelBinding, ServerInfo, Startup, StartupConfig, StartupError, StartupSslMode, Step,
@@ -34,6 +34,12 @@ use tidegate::pg_wire::{Lsn, Notice, ServerError};
 /// Not ASCII, and changed by SASLprep (the no-break space becomes a blank).
 const PASSWORD: &str = "pä:ss@%\u{a0}x";
 const LARGEST: u32 = 1 << 20;
+
+/// One statement with text parameters, in the extended protocol.
+fn extended(sql: &str, parameters: &[Option<&str>]) -> Vec<u8> {
+    let bind = bind("", "", parameters).expect("parameters");
+    [parse("", sql), bind, describe_portal(""), execute(""), sync().to_vec()].concat()
+}
 
 trait Pipe: Read + Write {}
 impl<T: Read + Write> Pipe for T {}
@@ -281,9 +287,6 @@ fn the_session_ignores_hostile_defaults_of_role_and_database() {
         );
         assert_eq!(session.query("SHOW jit")[0].rows[0][0].as_deref(), Some("off"));
         session.query("DO $$ BEGIN RAISE WARNING 'seen'; END $$");
-        let (notices, lost) = session.collector.take_notices();
-        let seen = |notice: &Notice| notice.severity == "WARNING" && notice.message == "seen";
-        assert!(notices.iter().any(seen) && lost == 0, "{notices:?}");
     }
 }
 
@@ -305,30 +308,19 @@ fn statements_answer_in_both_forms_and_survive_errors() {
     assert_eq!(session.query(""), [Rows::default()]);
 
     let sql = format!("SELECT v FROM {table} WHERE id > $1 AND v IS NOT DISTINCT FROM $2");
-    session.send(&encode_extended(&sql, &[Some("0"), Some(odd)]).expect("parameters"));
+    session.send(&extended(&sql, &[Some("0"), Some(odd)]));
     assert_eq!(session.rows()[0].rows, [[Some(odd.to_owned())]]);
-    session.send(&encode_extended(&sql, &[Some("0"), None]).expect("parameters"));
+    session.send(&extended(&sql, &[Some("0"), None]));
     assert_eq!(session.rows()[0].rows, [[None]]);
-    session.send(&encode_extended(&sql, &[Some("x"), None]).expect("parameters"));
+    session.send(&extended(&sql, &[Some("x"), None]));
     assert!(session.error().is("22P02"));
-    session.send(&encode_extended("SET lock_timeout = 1", &[]).expect("none"));
+    session.send(&extended("SET lock_timeout = 1", &[]));
     assert_eq!(session.rows(), [Rows::default()]);
     session.send(&encode_query("SELECT 1; SELECT nothing; SELECT 2"));
     assert!(session.error().is("42703"));
     session.send(&encode_query("SELECT 1\0; DROP TABLE x"));
     assert!(session.error().is("08P01"), "a NUL runs nothing");
 
-    session.query("BEGIN");
-    session.send(&parse("s", "SELECT generate_series(1, $1::int)"));
-    session.send(&bind("p", "s", &[Some("5")]).expect("a parameter"));
-    session.send(&[describe_portal("p"), execute("p", 2), sync().to_vec()].concat());
-    let mut counts = vec![session.rows()[0].rows.len()];
-    while session.collector.is_suspended() {
-        session.send(&[execute("p", 2), sync().to_vec()].concat());
-        counts.push(session.rows()[0].rows.len());
-    }
-    assert_eq!(counts, [2, 2, 1]);
-    session.query("COMMIT");
     session.send(&encode_query("SELECT pg_terminate_backend(pg_backend_pid())"));
     let ended = session.error();
     assert!(ended.is("57P01") && ended.is_fatal(), "{ended}");
@@ -399,7 +391,7 @@ fn stream_and_leave(pg: &Postgres) {
     session.send(&encode_query(&start));
     let refused = session.error();
     assert!(refused.is("0A000"), "{refused}");
-    session.send(&encode_query(&drop_slot_sql("wire", true)));
+    session.send(&encode_query("DROP_REPLICATION_SLOT wire WAIT"));
     session.rows();
     session.send(&terminate());
 }
@@ -431,7 +423,7 @@ fn a_promoted_server_tells_where_it_forked_off() {
     session.send(&encode_query(&timeline_history_sql(identity.timeline)));
     let forks = read_timeline_history(&session.rows()).expect("a history");
     assert_eq!((identity.timeline, forks.len(), forks[0].timeline), (2, 1, 1));
-    assert!(!forks[0].at.is_invalid() && forks[0].at <= identity.wal_end, "{forks:?}");
+    assert!(forks[0].at != Lsn::INVALID && forks[0].at <= identity.wal_end, "{forks:?}");
 }
 
 fn messages() -> impl Strategy<Value = Vec<(u8, Vec<u8>)>> {
@@ -493,7 +485,6 @@ proptest! {
                 break;
             }
         }
-        collector.take_notices();
     }
 
     #[test]

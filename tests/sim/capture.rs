@@ -168,7 +168,7 @@ impl Captures {
             let last = expected.last_end();
             found.condition.status == Status::Running
                 && found.pending_batches == 0
-                && slot(found).durable_position >= last
+                && durable_lsn(found) >= last
         };
         self.all.iter().all(is_done)
     }
@@ -178,7 +178,7 @@ impl Captures {
         let line = |shown: RoutedReport| {
             let capture = self.all.iter().find(|capture| *capture.policy.slot == *shown.source);
             let wanted = capture.map_or(0, |capture| capture.expected.last_end());
-            let position = slot(&shown).durable_position;
+            let position = durable_lsn(&shown);
             let source = shown.source;
             let pending = shown.pending_batches;
             let Condition { status, reason, detail, .. } = shown.condition;
@@ -244,4 +244,8 @@ fn change(world: &mut World, transaction: usize, most: u64) {
         })
         .collect();
     postgres.log.change(transaction, &changes);
+}
+
+fn durable_lsn(report: &RoutedReport) -> u64 {
+    report.status.durable_position.parse::<crate::pg_wire::Lsn>().expect("an LSN").0
 }

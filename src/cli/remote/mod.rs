@@ -32,6 +32,7 @@ mod wait;
 use clap::Subcommand;
 
 pub(super) use self::handle::{DaemonFlags, SourceHandle};
+#[cfg(any(test, feature = "fuzz"))]
 pub use self::target::parse_admin_address;
 use super::{Exit, report};
 use crate::config::ConfigErrors;

@@ -188,8 +188,8 @@ impl AdminAddress {
     }
 }
 
-/// The address that `--admin` makes of `text`, as messages show it. Public for the fuzz target.
-#[doc(hidden)]
+/// The address that `--admin` makes of `text`, as messages show it. The fuzz target calls it.
+#[cfg(any(test, feature = "fuzz"))]
 pub fn parse_admin_address(text: &str) -> Result<String, String> {
     AdminAddress::parse(text).map(|address| address.to_string())
 }

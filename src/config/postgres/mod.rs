@@ -24,6 +24,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::secret::MASK;
+use crate::pg_wire::startup::ChannelBinding;
 use crate::secret::Secret;
 
 /// Server and login.
@@ -157,17 +158,6 @@ pub enum RootCert {
     System,
     /// The authorities in this PEM file.
     File(PathBuf),
-}
-
-/// `channel_binding`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChannelBinding {
-    /// Never bind.
-    Disable,
-    /// Bind if the server supports it.
-    Prefer,
-    /// Fail without binding.
-    Require,
 }
 
 /// `target_session_attrs`.

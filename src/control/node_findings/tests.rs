@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::admin::fixture::{at, feed, shard};
 use crate::iggy_client::cluster::comparison::NodeDeviation;
+use crate::status::condition;
 
 /// A cluster of three nodes, of which `n0` is used.
 fn cluster(quorum: Quorum, health: [NodeHealth; 3]) -> Option<ClusterView> {

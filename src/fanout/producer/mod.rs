@@ -48,7 +48,7 @@ use super::failure::{Again, Failure};
 use super::group::{Groups, Label};
 use super::partition::PartitionRequest;
 use super::queues::{PartitionQueues, QueueId, QueueOptions, SendBounds};
-use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
+use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Router, choose};
 use super::transform::TransformBuffers;
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, KeyEncoding, RequireDurable};

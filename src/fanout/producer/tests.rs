@@ -11,6 +11,7 @@ use super::*;
 use crate::config::DeliveryPlan;
 use crate::fanout::admission::dead_letter_headers;
 use crate::fanout::fixture::{plan, route, routed, row};
+use crate::fanout::route::Routed;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 use crate::iggy_wire::{OptionInfo, Relay, Request, SendTo, TopicInfo, TopicOption};

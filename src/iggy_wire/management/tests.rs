@@ -10,7 +10,7 @@ use iggy_binary_protocol::{WireDecode, WireEncode, WireName};
 
 use super::*;
 use crate::iggy_wire::encode::{Envelope, encode};
-use crate::iggy_wire::frame::HEADER_LEN;
+use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, ReplyHeader};
 
 fn decoded(expected: Expect, body: &[u8]) -> Result<Reply, WireError> {
     let header = ReplyHeader { operation: OP_NON_REPLICATED, ..ReplyHeader::default() };

@@ -145,7 +145,6 @@ impl Scan {
         let count = record.first_delta.saturating_add(count);
         let len = BATCH_HEADER_LEN + len;
         self.second_last = self.last.replace(TrailingRecord {
-            first_offset,
             message_count: count,
             origin_timestamp,
             appended_at: record.header.base_timestamp,

@@ -138,8 +138,6 @@ pub enum Item<'s, 'a> {
         end_lsn: Lsn,
         /// The LSN at which the commit record starts, or with test_decoding at which it ends.
         final_lsn: Lsn,
-        /// The commit time, in microseconds since the Unix epoch.
-        commit_time_us: i64,
     },
     /// A keepalive of the server. Between transactions it lets the position move forward although
     /// no captured table has changed

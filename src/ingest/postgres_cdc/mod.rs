@@ -40,8 +40,7 @@ mod unwritable;
 #[cfg(test)]
 pub mod wire;
 
-pub use crate::ingest::postgres::envelope::{Envelope, EnvelopeOptions, Rendered};
-pub use crate::ingest::postgres::row::{Item, Op, Row, Spill};
+pub use crate::ingest::postgres::row::{Item, Op, Spill};
 pub use error::StreamError;
 pub use position::{Position, Timelines, Unfinished};
 pub use setup::{Setup, SetupDone};

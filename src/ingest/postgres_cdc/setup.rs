@@ -78,10 +78,6 @@ pub use watch::Watch;
 #[derive(Debug)]
 pub struct Setup {
     options: SetupSettings,
-    moves: Option<RowMoves>,
-    is_imported: bool,
-    needs_types: bool,
-    lease: Option<Duration>,
     state: SetupState,
     server: Option<Server>,
     identity: Option<Identity>,
@@ -93,11 +89,8 @@ pub struct Setup {
     change: PublicationChange,
     tables: Vec<Table>,
     unwritable: Vec<UnwritableTable>,
-    snapshot_exclude: Vec<TableName>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
-    /// The cluster that the column history belongs to, if a reset has forgotten the position.
-    forgotten_system_id: Option<u64>,
     findings: Vec<Finding>,
     gap: Option<Gap>,
     waited: Duration,
@@ -112,10 +105,6 @@ impl Setup {
     pub fn new(options: SetupSettings) -> Setup {
         Setup {
             options,
-            moves: None,
-            is_imported: false,
-            needs_types: false,
-            lease: None,
             state: SetupState::Server,
             server: None,
             identity: None,
@@ -127,41 +116,13 @@ impl Setup {
             change: PublicationChange::default(),
             tables: Vec::new(),
             unwritable: Vec::new(),
-            snapshot_exclude: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
-            forgotten_system_id: None,
             findings: Vec::new(),
             gap: None,
             waited: Duration::ZERO,
             looks: 0,
         }
-    }
-
-    /// Also checks whether rows can move, and whether their old values are known.
-    pub(crate) fn with_moves(self, moves: Option<RowMoves>) -> Setup {
-        Setup { moves, ..self }
-    }
-
-    /// Also checks that these entries of `snapshot_exclude` match tables.
-    pub(crate) fn with_snapshot_exclude(self, snapshot_exclude: Vec<TableName>) -> Setup {
-        Setup { snapshot_exclude, ..self }
-    }
-
-    /// Refuses to create a slot that Iggy's connector has read.
-    pub(crate) fn with_imported_slot(self, is_imported: bool) -> Setup {
-        Setup { is_imported, ..self }
-    }
-
-    /// Has the server end a stream that is silent for the lease of a group. The slot of a frozen
-    /// member is then free when its capture moves.
-    pub(crate) fn with_lease(self, lease: Option<Duration>) -> Setup {
-        Setup { lease, ..self }
-    }
-
-    /// Queries the columns in any case, for their types and the primary keys.
-    pub(crate) fn with_types(self, needs_types: bool) -> Setup {
-        Setup { needs_types, ..self }
     }
 
     /// The OID and name of the type of each column that was queried.
@@ -178,12 +139,6 @@ impl Setup {
     pub(crate) fn with_columns(self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) -> Setup {
         let history = ColumnHistory::new(saved);
         Setup { column_check: ColumnCheck { rules, history, ..ColumnCheck::default() }, ..self }
-    }
-
-    /// Applies the column history only if the server has this system identifier, because another
-    /// cluster may give the same OIDs to other tables.
-    pub(crate) fn after_reset(self, forgotten_system_id: Option<u64>) -> Setup {
-        Setup { forgotten_system_id, ..self }
     }
 
     /// The captured tables with their lists of columns, if there are rules for columns.
@@ -267,7 +222,7 @@ impl Setup {
     fn on_server(&mut self, rows: &[Rows]) -> StepResult {
         let server = Server::read(rows)?;
         let found = validate::server(&server, &self.options);
-        let is_set = self.options.check || sql::settings(&server, self.lease).is_empty();
+        let is_set = self.options.check || sql::settings(&server, self.options.lease).is_empty();
         self.server = Some(server);
         self.note(found)?;
         Ok(self.ask(if is_set { SetupState::Identify } else { SetupState::Settings }))
@@ -333,7 +288,7 @@ impl Setup {
             resume::slot(&self.options, self.slot.as_ref(), wal_end, known).unzip();
         self.gap = gap.flatten().or(self.gap.take());
         found.extend(finding);
-        if self.is_imported && self.slot.is_none() && self.options.saved.is_none() {
+        if self.options.is_imported && self.slot.is_none() && self.options.saved.is_none() {
             found.push(resume::imported_slot_missing(&self.options));
         }
         let active = self.slot.as_ref().and_then(|slot| validate::active(slot, &self.options));
@@ -356,7 +311,7 @@ impl Setup {
 
     /// Waits twice as long each time, up to ten seconds. A takeover in a group cannot spare those.
     fn wait(&mut self, why: String) -> Step {
-        let is_takeover = self.lease.is_some_and(|lease| self.waited < lease);
+        let is_takeover = self.options.lease.is_some_and(|lease| self.waited < lease);
         let least = Duration::from_millis(250);
         let most = if is_takeover { least } else { Duration::from_secs(10) };
         let after = self.waited.clamp(least, most);
@@ -382,7 +337,7 @@ impl Setup {
             inventory: &self.inventory,
             unwritable: &self.unwritable,
             options: &self.options,
-            rules: self.moves.as_ref().map(RowMoves::rules),
+            rules: self.options.moves.as_ref().map(RowMoves::rules),
         }
     }
 
@@ -401,7 +356,8 @@ impl Setup {
 
     /// The entries that keep tables out, each with the key of its list.
     fn exclusions(&self) -> Vec<(&'static str, TableName)> {
-        let snapshots = self.snapshot_exclude.iter().map(|it| ("snapshot_exclude", it.clone()));
+        let snapshots =
+            self.options.snapshot_exclude.iter().map(|it| ("snapshot_exclude", it.clone()));
         self.options
             .tables
             .exclusions()
@@ -454,7 +410,8 @@ impl Setup {
         let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
         let mut found = validate::catalog(self.identities(), server, self.slot.as_ref());
         found.iter_mut().for_each(|it| unwritable::withhold(it, &self.unwritable, &self.inventory));
-        if self.options.row_keys || self.moves.as_ref().is_some_and(|it| it.has_row_headers) {
+        if self.options.row_keys || self.options.moves.as_ref().is_some_and(|it| it.has_row_headers)
+        {
             found.extend(self.tables.iter().filter_map(validate::row_key));
         }
         self.note(found)?;
@@ -470,10 +427,16 @@ impl Setup {
         let names_some =
             !self.identities().routing_columns().is_empty() || options.payload_column.is_some();
         let names_some = names_some || !self.column_check.rules.is_empty();
-        let names_some = names_some || self.moves.as_ref().is_some_and(RowMoves::has_route_columns);
+        let names_some =
+            names_some || self.options.moves.as_ref().is_some_and(RowMoves::has_route_columns);
         let generates = self.tables.iter().any(|table| table.has_generated_column);
         let is_narrowed = self.published.iter().any(|it| it.has_list || it.has_filter);
-        reads_by_them || is_narrowed || names_some || generates || options.check || self.needs_types
+        reads_by_them
+            || is_narrowed
+            || names_some
+            || generates
+            || options.check
+            || self.options.needs_types
     }
 
     fn on_columns(&mut self, rows: &[Rows]) -> StepResult {
@@ -483,7 +446,7 @@ impl Setup {
         }
         let mut check = std::mem::take(&mut self.column_check);
         let system_id = self.identity.as_ref().map(|identity| identity.system_id);
-        if self.forgotten_system_id.is_some_and(|id| Some(id) != system_id) {
+        if self.options.forgotten_system_id.is_some_and(|id| Some(id) != system_id) {
             check.history = ColumnHistory::default();
         }
         let found = check.validate(rows, self.identities());
@@ -493,10 +456,12 @@ impl Setup {
             let mut found = validate::columns(self.identities(), server);
             found.extend(validate::routing(self.identities()));
             found.extend(self.identities().conflicts());
-            let deletes_old = self.moves.as_ref().is_some_and(RowMoves::deletes_old);
+            let deletes_old = self.options.moves.as_ref().is_some_and(RowMoves::deletes_old);
             found.extend(self.identities().repeated_events(deletes_old));
             found.extend(validate::payload(&self.columns, &self.options));
-            found.extend(self.moves.iter().flat_map(|moves| moves.validate(self.identities())));
+            found.extend(
+                self.options.moves.iter().flat_map(|moves| moves.validate(self.identities())),
+            );
             self.note(found)?;
         }
         if let Some(finding) = validate::text_only(&self.columns).filter(|_| self.options.binary) {
@@ -628,7 +593,7 @@ impl Setup {
         match state {
             SetupState::Server | SetupState::Done => sql::server(),
             SetupState::Settings => {
-                self.server.iter().map(|it| sql::settings(it, self.lease)).collect()
+                self.server.iter().map(|it| sql::settings(it, self.options.lease)).collect()
             }
             SetupState::Identify => identify_system().to_owned(),
             SetupState::History => timeline_history_sql(self.timelines.current()),

@@ -547,11 +547,7 @@ impl Stream {
             return Ok(Item::Nothing);
         }
         self.counters.transactions += 1;
-        Ok(Item::TransactionEnd {
-            end_lsn: tx.commit_end_lsn,
-            final_lsn: tx.header.final_lsn,
-            commit_time_us: tx.header.commit_time_us,
-        })
+        Ok(Item::TransactionEnd { end_lsn: tx.commit_end_lsn, final_lsn: tx.header.final_lsn })
     }
 
     fn queue_truncated_tables(&mut self, relations: RelationIds<'_>) -> Result<(), StreamError> {

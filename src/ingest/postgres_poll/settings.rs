@@ -106,7 +106,7 @@ impl Default for SessionSettings {
 pub(super) fn encode_silent(sql: &str, out: &mut Vec<u8>) {
     out.extend(query::parse("", sql));
     out.extend(query::bind("", "", &[]).expect("there are no parameters"));
-    out.extend(query::execute("", 0));
+    out.extend(query::execute(""));
 }
 
 /// An answer without the entries of the statements that only change settings.

@@ -74,7 +74,7 @@ impl Statement {
         // A query of 64 KiB has too few placeholders, and a journal too few bytes, to fail here.
         out.extend(query::bind(portal, "", &parameters).expect("parameters fit a Bind"));
         out.extend(query::describe_portal(portal));
-        out.extend(query::execute(portal, 0));
+        out.extend(query::execute(portal));
     }
 
     /// The messages that run this page. `by_index`: see [`can_follow_index`].

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 /// How a 0.10 broker behaves. The defaults are those of the server, without any fault.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Behaviour {
     /// Silence after which a session ends.
     pub lease: Duration,

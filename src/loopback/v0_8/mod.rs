@@ -30,7 +30,6 @@ const INVALID_CREDENTIALS: u32 = 42;
 
 /// The switches of the broker as server 0.8.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct OldBehaviour {
     /// Every message is returned with a checksum that does not match.
     pub encrypts: bool,

@@ -23,9 +23,11 @@ use crate::net::socket;
 use crate::net::tls::Session;
 use crate::os::queue::Sink;
 use crate::pg_wire::frame::Messages;
-use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, MOST_NOTICES, QueryEnd, encode_query};
+use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, QueryEnd, encode_query};
 use crate::pg_wire::{Notice, ServerError, replication};
 
+/// The most notices that are passed on between two other events.
+const MOST_NOTICES: usize = 64;
 /// The most bytes that may be queued for a server that does not read.
 const MAX_UNSENT_BYTES: usize = 4 << 20;
 /// How long the watchdog sleeps when there is nothing to watch.

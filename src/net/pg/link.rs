@@ -11,20 +11,17 @@ use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::net::resolve::Resolver;
 use crate::os::queue::EventQueue;
 use crate::os::wake::with_alarm;
+use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
-use crate::pg_wire::{Notice, ServerError};
 
 const CONN: PgConnId = PgConnId(0);
-/// The most notices kept for [`PgLink::take_notices`].
-const MOST_NOTICES: usize = 64;
 
 /// A connection that is up.
 pub struct PgLink {
     conn: PgConn,
     events: Rc<EventQueue<(PgConnId, PgEvent)>>,
     info: ServerInfo,
-    notices: Vec<Notice>,
     ended: Option<PgConnError>,
 }
 
@@ -57,14 +54,12 @@ impl PgLink {
             events: events.sink(),
             resolver,
         });
-        let mut notices = Vec::new();
         loop {
             match events.next_input().await {
                 (_, PgEvent::Up(info)) => {
-                    return Ok(PgLink { conn, events, info: *info, notices, ended: None });
+                    return Ok(PgLink { conn, events, info: *info, ended: None });
                 }
                 (_, PgEvent::Down(cause)) => return Err(cause),
-                (_, PgEvent::Notice(notice)) => notices.push(*notice),
                 _ => {}
             }
         }
@@ -73,11 +68,6 @@ impl PgLink {
     /// Information about the connected server.
     pub fn server(&self) -> &ServerInfo {
         &self.info
-    }
-
-    /// Runs statements; one entry for each.
-    pub async fn query(&mut self, sql: &str) -> Result<Vec<Rows>, PgLinkError> {
-        self.ask(PgCommand::Query(sql.to_owned())).await
     }
 
     async fn ask(&mut self, command: PgCommand) -> Result<Vec<Rows>, PgLinkError> {
@@ -98,25 +88,13 @@ impl PgLink {
                     self.ended = Some(cause.clone());
                     return Err(cause.into());
                 }
-                (_, PgEvent::Notice(notice)) if self.notices.len() < MOST_NOTICES => {
-                    self.notices.push(*notice);
-                }
                 _ => {}
             }
         }
     }
 
-    /// Like `query`, with a timeout.
-    pub async fn query_within(
-        &mut self,
-        sql: &str,
-        limit: Duration,
-    ) -> Result<Vec<Rows>, PgLinkError> {
-        self.ask_within(PgCommand::Query(sql.to_owned()), limit).await
-    }
-
     /// Sends a simple or an extended query, and waits for its answer within `limit`.
-    pub(crate) async fn ask_within(
+    pub async fn ask_within(
         &mut self,
         command: PgCommand,
         limit: Duration,
@@ -134,11 +112,6 @@ impl PgLink {
             }
             outcome => outcome,
         }
-    }
-
-    /// Takes the notices received since the last call.
-    pub fn take_notices(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.notices)
     }
 
     /// Closes the connection and waits for its end.

@@ -14,13 +14,12 @@ use super::conn::PgConnState;
 use super::intake::{Front, Intake};
 use super::traffic::{ReadError, SocketReader};
 use super::{settings, transport};
-use crate::config::postgres::ChannelBinding;
 use crate::config::{PostgresHost, SystemSecrets};
 use crate::ingest::pg_io::{PgConnError, TlsFault};
 use crate::net::dial::Attempt;
 use crate::net::socket::{self, Target};
 use crate::net::tls::{TlsError, Trust};
-use crate::pg_wire::startup::{ServerInfo, Startup, StartupError, Step};
+use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupError, Step};
 
 /// Largest message before the session is ready.
 const LARGEST: u32 = 64 * 1024;

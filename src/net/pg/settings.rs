@@ -9,7 +9,7 @@ use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::net::socket::SocketOptions;
 use crate::net::tls::{Check, Roots, TlsOptions};
-use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupConfig, StartupSslMode};
+use crate::pg_wire::startup::{ServerInfo, Startup, StartupConfig, StartupSslMode};
 
 /// The default of `keepalives_idle`. With the kernel's default, a dead server would go unnoticed
 /// for two hours.
@@ -39,14 +39,12 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
         replication,
         application_name: plan.application_name.clone(),
         ssl,
-        channel_binding: match plan.channel_binding {
-            postgres::ChannelBinding::Disable => ChannelBinding::Disable,
-            postgres::ChannelBinding::Prefer => ChannelBinding::Prefer,
-            postgres::ChannelBinding::Require => ChannelBinding::Require,
-        },
+        channel_binding: plan.channel_binding,
         cleartext_allowed_without_tls: is_local || plan.cleartext_allowed_without_tls,
+        options: plan.options.clone(),
+        may_be_pooled: plan.may_be_pooled,
     };
-    Startup::new(config).with_options(&plan.options, plan.may_be_pooled)
+    Startup::new(config)
 }
 
 /// TLS settings. A root certificate makes every mode check the chain.

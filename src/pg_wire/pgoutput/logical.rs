@@ -1,7 +1,7 @@
 //! Reads a logical message as far as its prefix. Any database role can choose the prefix, so it
 //! need not be valid UTF-8.
 
-use super::{DecodeError, Message, decode_error, read_bool_byte, read_lsn};
+use super::{DecodeError, decode_error, read_bool_byte, read_lsn};
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::lsn::Lsn;
 use crate::pg_wire::reader::{Reader, wide};
@@ -44,10 +44,10 @@ impl<'a> LogicalMessageHeader<'a> {
     }
 }
 
-impl<'a> Message<'a> {
+#[cfg(any(test, feature = "fuzz"))]
+impl<'a> super::Message<'a> {
     /// For the fuzzer: the prefix and content of a logical message, as a capture reads them.
-    #[doc(hidden)]
-    pub fn logical_parts(data: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    pub(crate) fn logical_parts(data: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
         let head = LogicalMessageHeader::read(data)?;
         Some((head.prefix, head.content().ok()?))
     }
@@ -56,7 +56,7 @@ impl<'a> Message<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pg_wire::pgoutput::decode;
+    use crate::pg_wire::pgoutput::{Message, decode};
 
     fn message(prefix: &[u8], content: &[u8]) -> Vec<u8> {
         let length = (content.len() as u32).to_be_bytes();

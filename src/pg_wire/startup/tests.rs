@@ -90,8 +90,6 @@ fn md5_answers_as_recorded_and_the_session_opens() {
     assert_eq!((info.version_num, info.backend_pid, info.tls), (150_018, 0x6dee, false));
     assert_eq!((info.parameters.len(), info.is_standby()), (13, Some(false)));
     assert_eq!(info.is_read_only(), Some(false));
-    let cancel = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0m\xee+\x92\xc4=";
-    assert_eq!(startup.cancel_request().as_deref(), Some(&cancel[..]));
     let late = startup.message(b'Z', b"I");
     assert_eq!(late, Err(StartupError::OutOfTurn("a message")));
 }
@@ -352,13 +350,12 @@ fn a_server_without_room_is_not_asked_twice() {
 }
 
 #[test]
-fn an_older_protocol_is_agreed_on_and_notices_are_kept() {
+fn an_older_protocol_is_agreed_on_and_a_notice_is_skipped() {
     let mut startup = plain(ChannelBinding::Prefer);
     let older = b"\0\x03\0\0\0\0\0\x01_pq_.x\0";
     assert_eq!(startup.message(b'v', older), Ok(Step::Continue));
     let notice = b"SWARNING\0VWARNING\0C01000\0Mcollation\0\0";
     assert_eq!(startup.message(b'N', notice), Ok(Step::Continue));
-    assert_eq!(startup.take_notices()[0].message, "collation");
     assert!(startup.message(b'v', b"\0\x02\0\0\0\0\0\0").is_err());
 }
 

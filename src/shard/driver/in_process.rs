@@ -23,7 +23,7 @@ use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
 use crate::net::error::{ConnFailure, Place};
-use crate::os::queue::{EventQueue, Sink};
+use crate::os::queue::Sink;
 use crate::time::Millis;
 
 /// A broker that belongs to one thread.
@@ -186,6 +186,7 @@ mod tests {
     use crate::loopback::{InProcessBroker, Tally};
     use crate::net::error::ConnFailure;
     use crate::net::resolve::{Resolver, ResolverThread};
+    use crate::os::queue::EventQueue;
     use crate::os::runtime::{IoDriver, Runtimes};
 
     /// A broker that accepts logins and answers no other request.

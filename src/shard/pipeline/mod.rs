@@ -247,7 +247,8 @@ impl Pipeline {
 
     /// Returns how many bytes of the [`reserve`] for lookups are in use, and how many requests wait
     /// for it.
-    pub fn reserve(&self) -> (u64, usize) {
+    #[cfg(test)]
+    pub(crate) fn reserve(&self) -> (u64, usize) {
         (self.budget.reserve.lent(), self.budget.reserve.waiting())
     }
 

@@ -8,10 +8,6 @@ use crate::statefile::{CaptureCounters, CaptureState, LsnGap, RoutedTable, State
 
 /// The newest entry of every slot in the files of one source, in order of name. Ties as in
 /// [`super::newest_feeds`].
-pub fn newest_captures<'a>(files: impl IntoIterator<Item = &'a StateFile>) -> Vec<CaptureState> {
-    winners(files).into_iter().map(|(_, capture)| capture.clone()).collect()
-}
-
 pub(in crate::statefile) fn winners<'a>(
     files: impl IntoIterator<Item = &'a StateFile>,
 ) -> Vec<(&'a StateFile, &'a CaptureState)> {
@@ -184,6 +180,10 @@ mod tests {
 
     fn on_shard(shard: u16, captures: Vec<CaptureState>) -> StateFile {
         StateFile { shard, captures, ..full_state() }
+    }
+
+    fn newest_captures<'a>(files: impl IntoIterator<Item = &'a StateFile>) -> Vec<CaptureState> {
+        winners(files).into_iter().map(|(_, capture)| capture.clone()).collect()
     }
 
     #[test]

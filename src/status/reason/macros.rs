@@ -25,10 +25,11 @@ macro_rules! definition {
 macro_rules! reasons {
     ($([$section:ident] $(
         $(#[doc = $doc:literal])+
+        $(#[cfg($only:meta)])?
         $name:ident = $status:ident $code:literal
             $(, $cause:tt => $($(if $audience:ident)? $remedy:literal),+)?;
     )*)*) => {
-        $($($(#[doc = $doc])+ pub const $name: Reason = Reason {
+        $($($(#[doc = $doc])+ $(#[cfg($only)])? pub const $name: Reason = Reason {
             code: $code,
             status: Status::$status,
             advice: &definition!($($cause => $($(if $audience)? $remedy),+)?),

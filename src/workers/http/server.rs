@@ -45,9 +45,8 @@ const MIN_BUFFER_BYTES: usize = 8 << 10;
 const LINGER: Duration = Duration::from_secs(5);
 /// How long a stop waits for clients that do not read their replies.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// The pause after a failed accept, and the least time between two log lines about it.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What other threads send to a listener.
 pub(super) enum ListenerMessage {
@@ -138,7 +137,6 @@ impl WebhookServer {
 
     async fn accept_all(self: Rc<Self>, socket: TcpListener) {
         let surplus = ConnectionPool::new(MAX_SURPLUS_CONNECTIONS);
-        let mut next_log = Instant::now();
         loop {
             match socket.accept().await {
                 Ok((stream, from)) => {
@@ -150,11 +148,8 @@ impl WebhookServer {
                     pool.spawn(connection, serve);
                 }
                 Err(error) => {
-                    if Instant::now() >= next_log {
-                        next_log = Instant::now() + ACCEPT_LOG_INTERVAL;
-                        let address = &self.plan.address;
-                        tracing::warn!(%address, %error, "a webhook listener cannot accept");
-                    }
+                    let address = &self.plan.address;
+                    tracing::warn!(%address, %error, "a webhook listener cannot accept");
                     let is_out_of_files = error.raw_os_error() == Some(libc::EMFILE);
                     if !(is_out_of_files && self.connections.close_oldest()) {
                         sleep(ACCEPT_PAUSE).await;

@@ -9,12 +9,11 @@ use crate::batch::FeedId;
 use crate::config::{Config, Decoder, EnvelopePlan, Operations, RoutedPlan, TableSelection};
 use crate::control::saved::SavedRouted;
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
-use crate::ingest::postgres_cdc::{
-    Envelope, EnvelopeOptions, Item, Position, Spill, Stream, StreamSettings,
-};
+use crate::ingest::postgres::envelope::{Envelope, EnvelopeOptions};
+use crate::ingest::postgres_cdc::{Item, Position, Spill, Stream, StreamSettings};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
-use crate::pg_wire::{Notice, ServerError};
+use crate::pg_wire::{Lsn, Notice, ServerError};
 use crate::shard::event::Input;
 use crate::status::admin_command::Abandon;
 
@@ -181,8 +180,9 @@ impl Database {
     fn turn(&mut self) {
         self.driver.turn();
         for capture in self.driver.pipeline.routed_reports(self.driver.time()) {
-            let capture = capture.status.slot.expect("a capture");
-            assert!(capture.durable_position <= capture.position, "{capture:?}");
+            let lsn = |text: &str| text.parse::<Lsn>().expect("an LSN");
+            let status = &capture.status;
+            assert!(lsn(&status.durable_position) <= lsn(&status.position), "{status:?}");
         }
         for (feed, op) in std::mem::take(&mut self.driver.spills) {
             let result = match op {

@@ -1,6 +1,6 @@
 //! Messages of pgoutput, lines of test_decoding, and values of both.
 
-use crate::ingest::postgres_cdc::Envelope;
+use crate::ingest::postgres::envelope::Envelope;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::{self as wire, Column, Message, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self as lines, Fields, Line};

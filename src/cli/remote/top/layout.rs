@@ -5,6 +5,8 @@
 
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span};
+use textwrap::Options;
+use textwrap::WordSplitter::NoHyphenation;
 
 const MAX_BANNER_HEIGHT: usize = 3;
 /// A table's title, its head and one row.
@@ -92,22 +94,10 @@ impl Needs {
 pub(super) fn wrap(line: &Line<'_>, width: u16) -> Vec<Line<'static>> {
     let width = usize::from(width);
     let indent = if width > 4 * INDENT.len() { INDENT } else { "" };
-    let width_of = |text: &str| Span::raw(text).width();
+    let options = Options::new(width).subsequent_indent(indent).word_splitter(NoHyphenation);
     let text = line.to_string();
-    let mut rows = Vec::new();
-    let mut row = String::new();
-    for word in text.split_inclusive(' ') {
-        let is_too_long = indent.len() + width_of(word.trim_end()) > width;
-        let pieces = word.split_inclusive(|_: char| is_too_long);
-        for piece in pieces {
-            if width_of(&row) + width_of(piece.trim_end()) > width && !row.trim().is_empty() {
-                rows.push(std::mem::replace(&mut row, indent.to_owned()));
-            }
-            row.push_str(piece);
-        }
-    }
-    rows.push(row);
-    rows.iter().map(|row| Line::styled(row.trim_end().to_owned(), line.style)).collect()
+    let rows = textwrap::wrap(&text, options);
+    rows.into_iter().map(|row| Line::styled(row.into_owned(), line.style)).collect()
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ mod tests;
 pub(crate) use self::judge::{Judge, Probe, Verdict};
 pub(crate) use self::observer::Observer;
 use crate::iggy_wire::{MessageView, Record, TopicInfo};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::Sabotage;
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 
 /// What a reader knows of the log of one partition.

@@ -14,7 +14,7 @@ use crate::ingest::postgres::fix::Fix;
 
 /// The settings that decide whether rows move, and what their old place is told.
 #[derive(Clone, Debug)]
-pub(crate) struct RowMoves {
+pub struct RowMoves {
     policy: OnRowMoved,
     /// `stream_column` and `topic_column`, which `by_table` overrides.
     name_columns: Vec<String>,
@@ -28,7 +28,7 @@ pub(crate) struct RowMoves {
 }
 
 impl RowMoves {
-    pub fn of(plan: &DeliveryPlan) -> RowMoves {
+    pub(crate) fn of(plan: &DeliveryPlan) -> RowMoves {
         let RoutingPlan { stream_column, topic_column, partition_key_column, .. } = &plan.routing;
         RowMoves {
             policy: plan.on_row_moved,
@@ -42,15 +42,15 @@ impl RowMoves {
         }
     }
 
-    pub fn rules(&self) -> &RuleSet {
+    pub(crate) fn rules(&self) -> &RuleSet {
         &self.rules
     }
 
-    pub fn deletes_old(&self) -> bool {
+    pub(crate) fn deletes_old(&self) -> bool {
         self.policy == OnRowMoved::DeleteOld
     }
 
-    pub fn has_route_columns(&self) -> bool {
+    pub(crate) fn has_route_columns(&self) -> bool {
         !self.route_columns.is_empty()
     }
 

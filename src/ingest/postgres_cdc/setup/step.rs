@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::moves::RowMoves;
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
@@ -58,6 +59,21 @@ pub struct SetupSettings {
     pub create_patience: Duration,
     /// The number of such queries before the creation is aborted.
     pub create_looks: u32,
+    /// With these settings, set-up also checks whether rows can move, and whether their old values
+    /// are known.
+    pub moves: Option<RowMoves>,
+    /// The entries of `snapshot_exclude`, which must match tables.
+    pub snapshot_exclude: Vec<TableName>,
+    /// Whether Iggy's connector has read the slot, which must then not be created anew.
+    pub is_imported: bool,
+    /// The lease of a group. The server ends a stream that is silent for so long, so the slot of a
+    /// frozen member is free when its capture moves.
+    pub lease: Option<Duration>,
+    /// Whether the columns are queried in any case, for their types and the primary keys.
+    pub needs_types: bool,
+    /// The cluster that the column history belongs to, if a reset has forgotten the position. The
+    /// history applies only there, because another cluster may give its OIDs to other tables.
+    pub forgotten_system_id: Option<u64>,
 }
 
 impl SetupSettings {
@@ -84,6 +100,12 @@ impl SetupSettings {
             active_slack: Duration::from_secs(10),
             create_patience: Duration::from_secs(10),
             create_looks: 30,
+            moves: None,
+            snapshot_exclude: Vec::new(),
+            is_imported: false,
+            lease: None,
+            needs_types: false,
+            forgotten_system_id: None,
         }
     }
 
@@ -100,6 +122,9 @@ impl SetupSettings {
             },
             streaming: plan.streaming,
             binary: plan.binary,
+            failover: plan.failover,
+            lease: plan.lease,
+            snapshot_exclude: plan.snapshot_exclude.clone(),
             row_keys: plan.routing.partition_by == PartitionBy::Identity,
             ..SetupSettings::new(&plan.slot, &plan.publication)
         }

@@ -132,7 +132,7 @@ pub fn chunk(layout: &SnapshotLayout, condition: Option<&str>, range: Range<'_>)
     // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
     let bind = query::bind_bytes(PORTAL, "", &values).expect("the keys fit a Bind");
     let describe = query::describe_portal(PORTAL);
-    let execute = query::execute(PORTAL, 0);
+    let execute = query::execute(PORTAL);
     // The server would infer `record` for a composite type and `oid` for `regclass`, and neither
     // accepts the text of such a key.
     let types = layout.key.iter().map(|column| column.base_oid).cycle().take(values.len());

@@ -42,7 +42,7 @@ use self::slot::SavedReplicationSlot;
 use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
-use super::setup::{RowMoves, Session, Step, Watch, failover, of_skipped_changes};
+use super::setup::{RowMoves, Session, SetupSettings, Step, Watch, failover, of_skipped_changes};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName};
@@ -184,10 +184,7 @@ impl PostgresCdc {
     }
 
     pub fn use_slot_options(&mut self, has_row_headers: bool) {
-        let options = &self.plan;
-        self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
-        self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
-        self.capture_stream.saved_slot_state.copies.use_options(options, has_row_headers);
+        self.capture_stream.saved_slot_state.copies.use_options(&self.plan, has_row_headers);
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
@@ -212,23 +209,24 @@ impl PostgresCdc {
         {
             return Ok(());
         }
-        let mut options = self.capture_stream.saved_slot_state.setup_options();
-        let needs_text = self.capture_stream.error_classifier.needs_text_format
-            || self.capture_stream.snapshots.queue.has_work();
-        options.binary = self.plan.binary && !needs_text;
-        let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
+        let needs_types = self.capture_stream.encoder.debezium_writer().is_some();
+        let stream = &self.capture_stream;
+        let (slot, encoder) = (&stream.saved_slot_state, &stream.encoder);
+        let needs_text =
+            stream.error_classifier.needs_text_format || stream.snapshots.queue.has_work();
+        let setup = Setup::new(SetupSettings {
+            binary: self.plan.binary && !needs_text,
+            moves: self.row_move_policy.clone(),
+            snapshot_exclude: stream.snapshots.excluded.clone(),
+            is_imported: slot.is_from_iggy_connector,
+            needs_types,
+            forgotten_system_id: slot.forgotten_system_id(),
+            ..slot.setup_options()
+        });
         let setup = setup.with_awaited(self.awaited_tables.clone());
-        let setup = setup.with_snapshot_exclude(self.capture_stream.snapshots.excluded.clone());
-        let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
-        let encoder = &self.capture_stream.encoder;
-        let setup =
-            setup.with_columns(encoder.column_rules.clone(), encoder.column_history_to_save());
-        let setup = setup.after_reset(self.capture_stream.saved_slot_state.forgotten_system_id());
-        let setup =
-            setup.with_imported_slot(self.capture_stream.saved_slot_state.is_from_iggy_connector);
-        let setup =
-            Box::new(setup.with_types(self.capture_stream.encoder.debezium_writer().is_some()));
-        let from = self.capture_stream.saved_slot_state.acked_position().end_lsn;
+        let history = encoder.column_history_to_save();
+        let setup = Box::new(setup.with_columns(encoder.column_rules.clone(), history));
+        let from = slot.acked_position().end_lsn;
         self.phase = CapturePhase::SettingUp { setup, from, timer: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));
         self.advance_setup(cx, Setup::begin)
@@ -380,7 +378,7 @@ impl PostgresCdc {
             self.table_name_check.last_verified_lsn = None;
             sessions.schedule_slot_query_now(cx.now.mono);
         }
-        let lease = slot.group_lease_duration;
+        let lease = self.plan.lease;
         progress.start_status_updates(cx.now.mono, setup, slot.durable_lsn(), lease);
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
         sessions.replication_session.command(cx, PgCommand::Watch(silence));
@@ -795,8 +793,6 @@ fn capture_status(capture: &CaptureStream, now: Millis) -> SourceStatus {
         slot: entry.slot.as_str().into(),
         database: entry.database.as_str().into(),
         position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
-        #[cfg(test)]
-        durable_position: slot.durable_lsn().0,
         received: progress.last_received_commit_end().0,
         confirmed: progress.reported_flush_lsn().0,
         upstream_end: progress.server_wal_end().0,

@@ -63,11 +63,6 @@ pub(super) struct SavedReplicationSlot {
     /// Whether the replication slot was taken over from Iggy's connector. It must then exist even
     /// though there is no saved position.
     pub is_from_iggy_connector: bool,
-    /// Whether `failover = true`, so that the replication slot is synchronized to standbys.
-    pub is_failover_slot: bool,
-    /// The duration of the daemon's lease in etcd, if a group of daemons shares this capture.
-    /// `None` if the daemon runs it alone.
-    pub group_lease_duration: Option<std::time::Duration>,
     /// Set while the server delays the replication stream until a standby has received the WAL. The
     /// finding names that standby.
     pub awaited_standby: Option<Finding>,
@@ -110,8 +105,6 @@ impl SavedReplicationSlot {
             accept_gap,
             forgotten_position: None,
             is_from_iggy_connector: false,
-            is_failover_slot: false,
-            group_lease_duration: None,
             awaited_standby: None,
             checkpoint_lsn: durable,
             durable_lsn: durable,
@@ -195,7 +188,6 @@ impl SavedReplicationSlot {
                 end_lsn: Lsn(end_lsn),
             }),
             accept_gap: self.accept_gap,
-            failover: self.is_failover_slot,
             known: self.capture_state.tables.clone(),
             known_by: Some(self.capture_state.publication.clone()),
             ..SetupSettings::of(&self.plan)
@@ -512,7 +504,7 @@ impl SavedReplicationSlot {
     /// Classifies the error with which a session failed to open, or ended.
     pub fn classify_connection_error(&self, cause: &PgConnError) -> SourceError {
         let standby = failover::of_connection(&self.plan.postgres, cause);
-        standby.filter(|_| self.is_failover_slot).map_or_else(|| disconnected(cause), refused)
+        standby.filter(|_| self.plan.failover).map_or_else(|| disconnected(cause), refused)
     }
 
     /// Drops the batches that are not acked, so that they are read again.

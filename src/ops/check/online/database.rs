@@ -56,21 +56,18 @@ pub(super) async fn ask(
     is_imported: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
-    let settings = source.capture().map(|it| (it.failover, it.snapshot_exclude.clone()));
-    let (failover, snapshot_exclude) = settings.unwrap_or_default();
     let moves = Some(RowMoves::of(&source.delivery));
     let columns = source.delivery.columns.clone();
     let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
         Err(cause) => {
-            let standby = of_connection(&plan.postgres, &cause).filter(|_| failover);
+            let standby = of_connection(&plan.postgres, &cause).filter(|_| plan.failover);
             return standby.map_or(Database::Unusable(cause), |it| Database::Judged(vec![it]));
         }
     };
-    let options = SetupSettings { failover, ..options(&plan, saved) };
-    let setup = Setup::new(options).with_moves(moves).with_columns(columns, guarded);
-    let setup = setup.with_snapshot_exclude(snapshot_exclude);
-    let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
+    let options = SetupSettings { moves, is_imported, ..options(&plan, saved) };
+    let setup = Setup::new(options).with_columns(columns, guarded);
+    let mut database = sessions.all_questions(setup).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput
         && findings.iter().all(|it| it.level < Level::Wait)
@@ -84,7 +81,7 @@ pub(super) async fn ask(
     }
     sessions.close().await;
     if let Database::Judged(findings) = &mut database
-        && failover
+        && plan.failover
         && findings.iter().all(|it| it.code != "failover_version")
     {
         findings.extend(ask_standbys(&plan, &resolver).await);
@@ -215,6 +212,7 @@ fn options(plan: &CaptureSettings, saved: Option<CaptureState>) -> SetupSettings
         database: saved.map(|entry| entry.database),
         saved: position,
         check: true,
+        lease: None,
         ..SetupSettings::of(plan)
     }
 }

@@ -3,7 +3,6 @@
 //! [`SAMPLES_PER_DIAGNOSIS`] of them.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use crate::iggy_client::event::ConnId;
 use crate::net::counters::TcpCounters;
@@ -139,6 +138,7 @@ impl BottleneckSample {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn diagnose(sample: BottleneckSample) -> Option<Bottleneck> {
         let mut diagnosis = BottleneckDiagnosis::default();
