@@ -4,9 +4,9 @@
 //!
 //! The socket addresses of one name share the remaining time equally, so that an address that drops
 //! packets does not hide the others. After a refused handshake or login the cluster's files are
-//! read again ([`crate::net::access`]). If they have changed, the address gets a second try at once,
-//! so a rotation that is complete on both sides causes no error. An address that gives no answer is
-//! probed ([`crate::net::probe`]), for half of `connect_timeout` more at most.
+//! read again ([`crate::net::access`]). If they have changed, the address gets a second try at
+//! once, so a rotation that is complete on both sides causes no error. An address that gives no
+//! answer is probed ([`crate::net::probe`]), for half of `connect_timeout` more at most.
 //!
 //! A cluster that has gateways is reached only through them. They are tried in order, each with a
 //! `connect_timeout` of its own. The gateway dials the node, and its failure counts as this dial's.

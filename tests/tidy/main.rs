@@ -240,14 +240,13 @@ fn the_wire_cannot_panic_on_what_it_reads() {
 fn unsafe_code_lives_in_the_drivers_only() {
     // The checksum has one call into code for a CPU feature that it has detected, and only
     // a benchmark creates network namespaces.
-    const DRIVERS: [&str; 8] = [
+    const DRIVERS: [&str; 7] = [
         "src/bench/relay/link/netns.rs",
         "src/iggy_client/frames.rs",
         "src/iggy_wire/checksum.rs",
         "src/net/",
         "src/os/",
         "src/plugin_host/",
-        "src/shard/driver/",
         "src/state_dir/",
     ];
     let mut wrong = Vec::new();
