@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use encoding_rs::{DecoderResult, UTF_8};
+use encoding_rs::UTF_8;
 use zeroize::Zeroizing;
 
 use crate::secret::Secret;
@@ -20,9 +20,9 @@ pub(crate) enum TextFileError {
     Unreadable(#[from] io::Error),
     #[error("is larger than {limit} bytes")]
     TooLarge { limit: u64 },
-    /// `before` is the text up to the first malformed byte.
+    /// `lossy` is the text with U+FFFD in the place of each malformed byte.
     #[error("is neither UTF-8 nor UTF-16 with a byte order mark")]
-    Malformed { before: Secret },
+    Malformed { lossy: Secret },
 }
 
 /// Reads a file of at most `limit` bytes. The text is a `Secret`, because it may hold passwords.
@@ -37,11 +37,13 @@ pub(crate) fn read(path: &Path, limit: u64) -> Result<Secret, TextFileError> {
         return Err(TextFileError::TooLarge { limit });
     }
     let mut decoder = UTF_8.new_decoder();
-    let capacity = decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+    let capacity = decoder.max_utf8_buffer_length(bytes.len());
     let mut text = String::with_capacity(capacity.ok_or(TextFileError::TooLarge { limit })?);
-    match decoder.decode_to_string_without_replacement(&bytes, &mut text, true) {
-        (DecoderResult::InputEmpty, _) => Ok(text.into()),
-        _ => Err(TextFileError::Malformed { before: text.into() }),
+    let (_, _, is_malformed) = decoder.decode_to_string(&bytes, &mut text, true);
+    if is_malformed {
+        Err(TextFileError::Malformed { lossy: text.into() })
+    } else {
+        Ok(text.into())
     }
 }
 
@@ -84,8 +86,8 @@ pub(crate) mod tests {
         for bytes in [latin_1, cut_off, odd_length, lone_surrogate] {
             let error = read(file_of(bytes).path(), 64).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("pw"), "{error}");
-            let TextFileError::Malformed { before } = error else { panic!("{bytes:?}") };
-            assert_eq!(before.expose(), "pw");
+            let TextFileError::Malformed { lossy } = error else { panic!("{bytes:?}") };
+            assert!(lossy.expose().starts_with("pw\u{fffd}"));
         }
     }
 

@@ -36,7 +36,7 @@ use crate::time::Millis;
 use crate::workers::{Workers, mapping};
 
 /// The most admin commands that may wait for the control thread.
-const MAX_PENDING_COMMANDS: usize = 64;
+const MAX_PENDING_COMMANDS: usize = 128;
 
 /// The value of an `--accept-gap` that names no source.
 pub(crate) const EVERY_CAPTURE: &str = "*";

@@ -159,10 +159,11 @@ pub(crate) fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
                 "check the path after --config and the file's permissions"
             }
             TextFileError::TooLarge { .. } => "name the configuration file",
-            TextFileError::Malformed { before } => {
-                let at = Position::of(before.expose(), before.expose().len());
+            TextFileError::Malformed { lossy } => {
+                let text = lossy.expose();
+                let at = text.find(char::REPLACEMENT_CHARACTER).map(|at| Position::of(text, at));
                 let seen = "bytes that are not UTF-8".to_owned();
-                return whole_file(path, Some(at), seen, "save the file as UTF-8");
+                return whole_file(path, at, seen, "save the file as UTF-8");
             }
         };
         whole_file(path, None, format!("the file {error}"), advice)

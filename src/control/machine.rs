@@ -7,6 +7,8 @@ use std::path::{Component, Path};
 use procfs::process::MountInfo;
 use procfs::{FromRead, ProcessCGroups};
 
+use crate::os::meminfo::{self, number_after};
+
 /// The files of cgroup v2 and v1 that limit memory. Above `memory.high` a process is throttled.
 const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
@@ -28,7 +30,7 @@ impl Machine {
         let cpus = std::thread::available_parallelism().ok();
         Machine {
             cpus: cpus.and_then(|cpus| u16::try_from(cpus.get()).ok()).unwrap_or(u16::MAX),
-            ram: ram(&read(Path::new("/proc/meminfo"))).unwrap_or(u64::MAX),
+            ram: meminfo::bytes("MemTotal:").unwrap_or(u64::MAX),
             memory_limit: memory_limit(read).unwrap_or(u64::MAX),
         }
     }
@@ -41,11 +43,6 @@ impl Machine {
     pub fn should_pin(self, allowed: &[u16]) -> bool {
         allowed.len() <= usize::from(self.cpus)
     }
-}
-
-/// Reads only one line, because procfs refuses the shortened `meminfo` of some sandboxes.
-fn ram(meminfo: &str) -> Option<u64> {
-    number_after(meminfo, "MemTotal:").map(|kibibytes| kibibytes.saturating_mul(1024))
 }
 
 /// `read` returns the text of a file, which is empty if the file is missing.
@@ -64,11 +61,6 @@ fn memory_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
         }
     }
     limits.into_iter().min()
-}
-
-fn number_after(text: &str, label: &str) -> Option<u64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix(label))?;
-    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// The group of this process, relative to the mount point. `None` if the mount is no cgroup
@@ -139,7 +131,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_this_machine_is_found() {
-        assert_eq!(ram("MemTotal:        2048 kB\nMemFree: 1 kB"), Some(2 << 20));
+        assert_eq!(number_after("MemFree: 1 kB\nMemTotal:   2048 kB", "MemTotal:"), Some(2048));
         assert!((1 << 20..u64::MAX).contains(&Machine::read().ram));
     }
 

@@ -132,9 +132,25 @@ pub(super) fn encode_request_body(
     request: &Request,
     dialect: Dialect,
 ) -> Result<UnfinishedRequest, WireError> {
-    let mut tail = None;
-    let mut more = Vec::new();
-    let (operation, head) = match request {
+    let Some((operation_code, header_and_body)) = encode_head(request)? else {
+        return management::encode_body(request, dialect);
+    };
+    let (message_frames, further_message_frames) = match request {
+        Request::Send { record, .. } => (Some(record.blob().clone()), record.more().to_vec()),
+        _ => (None, Vec::new()),
+    };
+    Ok(UnfinishedRequest {
+        operation_code,
+        command_code: command_code(request),
+        header_and_body,
+        message_frames,
+        further_message_frames,
+    })
+}
+
+/// The operation, and everything before the message frames. `None` for a request of `management`.
+fn encode_head(request: &Request) -> Result<Option<(u8, BytesMut)>, WireError> {
+    Ok(Some(match request {
         Request::Ping | Request::ClusterMetadata | Request::Streams => {
             (OP_NON_REPLICATED, buffer_with_blank_header(0))
         }
@@ -193,20 +209,11 @@ pub(super) fn encode_request_body(
             (OP_NON_REPLICATED, encode_poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
         }
         Request::Send { stream, topic, to, record } => {
-            tail = Some(record.blob().clone());
-            more = record.more().to_vec();
             (OP_SEND, encode_send_head(stream, topic, *to, record)?)
         }
         Request::Logout => (OP_LOGOUT, buffer_with_blank_header(0)),
-        _ => return management::encode_body(request, dialect),
-    };
-    Ok(UnfinishedRequest {
-        operation_code: operation,
-        command_code: command_code(request),
-        header_and_body: head,
-        message_frames: tail,
-        further_message_frames: more,
-    })
+        _ => return Ok(None),
+    }))
 }
 
 /// Encodes a login. Its buffer is overwritten with zeros when it is dropped.

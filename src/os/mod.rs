@@ -9,6 +9,7 @@ pub(crate) mod clock;
 pub(crate) mod environment;
 pub(crate) mod limits;
 pub(crate) mod mailbox;
+pub(crate) mod meminfo;
 pub(crate) mod notify;
 pub(crate) mod pin;
 pub(crate) mod queue;

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use procfs::process::Process;
-use procfs::{Lock, LockType};
+use procfs::{FromRead, Lock, LockType, Locks};
 
 use super::open_lock_file;
 use crate::statefile::names;
@@ -111,9 +111,16 @@ fn wait_limit(dir: &Path, written: Option<u32>) -> Duration {
 pub fn holder(dir: &Path) -> Option<u32> {
     let lock = fs::metadata(lock_path(dir)).ok()?;
     let place = (libc::major(lock.dev()), libc::minor(lock.dev()), lock.ino());
+    holder_in(&fs::read_to_string("/proc/locks").ok()?, place)
+}
+
+/// `place` is the device and the inode of the file.
+fn holder_in(table: &str, place: (u32, u32, u64)) -> Option<u32> {
     let is_ours =
         |it: &Lock| it.lock_type == LockType::FLock && (it.devmaj, it.devmin, it.inode) == place;
-    procfs::locks().ok()?.into_iter().find(is_ours)?.pid?.try_into().ok()
+    // procfs refuses some lines, such as that of a broken lease, so each is parsed alone.
+    let lines = table.lines().flat_map(|line| Locks::from_read(line.as_bytes()));
+    lines.flat_map(|locks| locks.0).find(is_ours)?.pid?.try_into().ok()
 }
 
 /// The process id in the lock file.
@@ -153,6 +160,14 @@ mod tests {
         lock(tmp.path()).unwrap();
         let error = lock(&tmp.path().join("missing")).unwrap_err();
         assert!(matches!(error, LockError::Unusable { .. }), "{error}");
+    }
+
+    #[test]
+    fn a_line_of_another_kind_does_not_hide_the_holder() {
+        let table = "1: -> LEASE  BREAKER   WRITE 9 <none>:0 0 EOF\n\
+                     2: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF\n";
+        assert_eq!(holder_in(table, (0xfd, 1, 1234)), Some(4711));
+        assert_eq!(holder_in(table, (0xfd, 1, 1235)), None);
     }
 
     /// Creates a lock whose holder has exited. This process keeps the descriptor open, as the

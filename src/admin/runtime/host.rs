@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use procfs::{CpuTime, Current, CurrentSI, KernelStats, Meminfo};
+use procfs::{CpuTime, CurrentSI, KernelStats};
 
 use crate::admin::process::ProcessUsage;
+use crate::os::meminfo;
 
 /// The kernel counts processor time in steps of 10 ms, so a shorter period would be mostly noise.
 const MIN_PERIOD: Duration = Duration::from_millis(200);
@@ -62,13 +63,12 @@ impl HostSampler {
             let total = now.1.saturating_sub(before.1);
             100.0 * busy as f64 / total.max(1) as f64
         });
-        let memory = Meminfo::current().ok();
         HostUsage {
             process_cpu: used.map(|(now, before)| 100.0 * (now - before) / seconds),
             host_cpu,
             resident_bytes: process.resident_bytes,
-            total_bytes: memory.as_ref().map(|it| it.mem_total),
-            available_bytes: memory.and_then(|it| it.mem_available),
+            total_bytes: meminfo::bytes("MemTotal:"),
+            available_bytes: meminfo::bytes("MemAvailable:"),
         }
     }
 }

@@ -83,7 +83,6 @@ pub(super) fn read(
             topic: topic.clone(),
         }));
     }
-    let partitions = [("preserve", Partitions::Preserve), ("balanced", Partitions::Balanced)];
     let interval = |key, seconds| section.interval_or(key, Duration::from_secs(seconds));
     let retry_interval = interval("retry_interval", 1);
     let max_retry_interval = interval("max_retry_interval", 60);
@@ -94,12 +93,7 @@ pub(super) fn read(
     let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
     let offsets_interval = interval("consumer_offsets_interval", 10);
     let idle_pace = IdlePace::read(section);
-    let partitions = policy(section, "partitions", &partitions);
-    if partitions == Partitions::Balanced && syncs_offsets {
-        let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
-        let advice = "remove one of them: balanced offsets do not correspond to upstream's";
-        section.fail("sync_consumer_offsets", words(seen, "partitions = \"preserve\"", advice));
-    }
+    let partitions = read_partitions(section, syncs_offsets);
     // The fields that may return early come last, so that every key is checked.
     Some(MirrorPlan {
         initial_offset: initial_offset.unwrap_or(InitialOffset::Earliest),
@@ -137,6 +131,17 @@ pub(super) fn read(
         to: to?.1?,
         topics: topics?,
     })
+}
+
+fn read_partitions(section: &Section<'_>, syncs_offsets: bool) -> Partitions {
+    let choices = [("preserve", Partitions::Preserve), ("balanced", Partitions::Balanced)];
+    let partitions = policy(section, "partitions", &choices);
+    if partitions == Partitions::Balanced && syncs_offsets {
+        let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
+        let advice = "remove one of them: balanced offsets do not correspond to upstream's";
+        section.fail("sync_consumer_offsets", words(seen, "partitions = \"preserve\"", advice));
+    }
+    partitions
 }
 
 pub(super) fn read_max_connections(section: &Section<'_>) -> MaxConnections {

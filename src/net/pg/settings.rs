@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use socket2::TcpKeepalive;
 
-use crate::config::postgres::{self, TargetSession};
+use crate::config::postgres::TargetSession;
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::net::socket::SocketOptions;

@@ -135,6 +135,15 @@ fn files_that_cannot_be_used_are_named() {
     }
 }
 
+#[test]
+fn a_bundle_may_have_remarks_in_latin_1() {
+    let (chain, _) = chain_with_version_1(2);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), [b"# Z\xfcrich\n", pem(&chain[1]).as_bytes()].concat()).unwrap();
+    let found = certificates_in(&read(file.path()).unwrap(), "the bundle").unwrap();
+    assert_eq!(found[0].as_ref(), chain[1]);
+}
+
 /// The certificate without its version and extensions, signed again.
 fn as_version_1(der: &[u8], signer: &KeyPair) -> Vec<u8> {
     let parts = Vec::<AnyRef<'_>>::from_der(der).unwrap();

@@ -4,7 +4,7 @@
 //! plots get every row that no other part needs.
 
 use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::text::{Line, Span};
+use ratatui::text::Line;
 use textwrap::Options;
 use textwrap::WordSplitter::NoHyphenation;
 
