@@ -17,8 +17,8 @@ use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::reason::{NAMED, SECTIONS, VARIANTS};
 use crate::status::template::AdviceTemplate;
 
-const MIRROR_CODE: &str = "shard/mirror control/provision \
-    control/discovery control/offsets control/bandwidth.rs control/node_findings.rs";
+const MIRROR_CODE: &str = "shard/mirror control/mirror/provision control/mirror/discovery \
+    control/mirror/offsets control/mirror/bandwidth.rs control/node_findings.rs";
 /// Reasons that the code of all kinds gives only to mirrors, to routed sources, or to every source.
 const MIRRORS: &str = "CUT_OVER CUTTING_OVER TOPIC_CUT_OVER";
 const ROUTED: &str = "CHECKPOINT_UNREADABLE NO_DESTINATION DESTINATION_REFUSED NOT_DURABLE \

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use clap::Args;
@@ -59,13 +60,13 @@ fn serve_tls(control: &Control, cert: &str, key: &str) -> Result<(), String> {
 }
 
 fn serve(args: &BrokerArgs) -> Result<(), String> {
-    let address = format!("127.0.0.1:{}", args.port);
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port));
     let failed =
         |error: io::Error| format!("cannot serve {address}: {error}; name a free port with --port");
     let mut bell = stop_signals().map_err(failed)?;
     bell.set_read_timeout(Some(INTERVAL)).map_err(failed)?;
     let options = ServerOptions {
-        address: address.clone(),
+        address,
         max_topic_bytes: TOPIC_BYTES,
         segment_bytes: SEGMENT_BYTES,
         ..ServerOptions::default()

@@ -34,10 +34,10 @@ pub(crate) struct TopicNumbers<'a> {
 }
 
 impl<'a> TopicNumbers<'a> {
-    pub fn new(plan: &'a MirrorPlan, selection: &'a Selection, first_topic: usize) -> Self {
+    pub fn new(plan: &'a MirrorPlan, first_topic: usize) -> Self {
         let listed = plan.topics.iter().zip(first_topic..);
         let listed = listed.map(|(it, number)| (&it.upstream, (&it.downstream, number))).collect();
-        TopicNumbers { listed, selection }
+        TopicNumbers { listed, selection: &plan.selection }
     }
 
     /// `None` if the mirror does not copy the entry's topic to that destination.

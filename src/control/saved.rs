@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::placement::{Placement, TopicNumbers, discovered_number, first_routed, first_topics};
 use crate::batch::{FeedId, SourceKey, TopicName};
-use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::ingest::reset::ResetRecord;
@@ -42,13 +41,12 @@ pub struct SavedSource {
 /// other. An error says why the mirror cannot start.
 pub(crate) fn mirror_start(
     plan: &MirrorPlan,
-    selection: &Selection,
     first_topic: usize,
     found: &StateFiles,
     placement: Placement,
     now: UnixMicros,
 ) -> Result<SavedSource, String> {
-    let mut saved = copy_to_new_shards(plan, selection, first_topic, found, placement, now)?;
+    let mut saved = copy_to_new_shards(plan, first_topic, found, placement, now)?;
     let files = found.usable().filter(|file| file.source == plan.key);
     remove_from_old_shards(&mut saved, files, now);
     Ok(saved)
@@ -57,7 +55,6 @@ pub(crate) fn mirror_start(
 /// The first half of [`mirror_start`], after which a moved feed is in two files.
 pub(crate) fn copy_to_new_shards(
     plan: &MirrorPlan,
-    selection: &Selection,
     first_topic: usize,
     found: &StateFiles,
     placement: Placement,
@@ -72,7 +69,7 @@ pub(crate) fn copy_to_new_shards(
     }
     saved.feeds = newest_feeds(files.iter().copied());
     saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
-    let numbers = TopicNumbers::new(plan, selection, first_topic);
+    let numbers = TopicNumbers::new(plan, first_topic);
     let entries = EntriesByShard::of(&files);
     let home = |feed: &FeedState| match numbers.of(feed) {
         Some(number) => Some(placement.shard(number, feed.partition)),
@@ -317,10 +314,10 @@ pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize
     for (source, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
         let files = found.iter().filter(|file| file.source == source.key);
         let saved = newest_feeds(files.filter_map(|file| file.state.as_ref().ok()));
-        let selection = &source.selection;
-        let numbers = TopicNumbers::new(source, selection, first_topic);
+        let numbers = TopicNumbers::new(source, first_topic);
         feeds.extend(saved.iter().filter_map(|it| Some((numbers.of(it)?, it.partition))));
-        let patterns = selection.patterns.iter().map(|it| discovered_number(&it.pattern.text()));
+        let patterns =
+            source.selection.patterns.iter().map(|it| discovered_number(&it.pattern.text()));
         for number in (first_topic..).take(source.topics.len()).chain(patterns) {
             if feeds.range((number, 0)..=(number, u32::MAX)).next().is_none() {
                 feeds.insert((number, 0));
@@ -385,7 +382,7 @@ mod tests {
         // With this many topics, each begins on the shard of its number.
         let placement = Placement { topics: usize::MAX, shards };
         let files = found.to_vec().into();
-        copy_to_new_shards(plan, &Selection::default(), 0, &files, placement, UnixMicros(9))
+        copy_to_new_shards(plan, 0, &files, placement, UnixMicros(9))
     }
 
     fn ready(start: SourceStart) -> SavedSource {
@@ -459,8 +456,7 @@ mod tests {
             let start = |files: &BTreeMap<u16, FoundFile>| {
                 let found = StateFiles::from(Vec::from_iter(files.values().cloned()));
                 let placement = Placement { topics: usize::MAX, shards: after };
-                mirror_start(&plan, &Selection::default(), 0, &found, placement, UnixMicros(9))
-                    .unwrap()
+                mirror_start(&plan, 0, &found, placement, UnixMicros(9)).unwrap()
             };
             for written in start(&files).moved {
                 files.insert(written.shard, file(written.shard, written.generation, written.feeds));

@@ -95,9 +95,7 @@ impl SourceStartInputs {
         let plan = &source.plan;
         let unreadable = |why| (reason::STATE_UNREADABLE, why);
         self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
-        let selection = &source.plan.selection;
-        let first = source.first_topic;
-        let saved = mirror_start(plan, selection, first, &self.files, source.placement, wall());
+        let saved = mirror_start(plan, source.first_topic, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;
         set_all_aside(control, &plan.key, &saved.set_aside).map_err(unreadable)?;
         source.saved_acks.replace(SavedAcks::read(&self.files, &plan.key));

@@ -293,7 +293,10 @@ impl ConnState {
             ClientOutput::Stray { size } => {
                 let total = self.unmatched_reply_count.get() + 1;
                 self.unmatched_reply_count.set(total);
-                tracing::warn!(%cluster, size, total, "a reply to no outstanding request was ignored");
+                tracing::warn!(
+                    %cluster, size, total,
+                    "a reply to no outstanding request was ignored"
+                );
             }
             ClientOutput::NodeUnreachable(error) => {
                 let advice = match error.is_tls() {

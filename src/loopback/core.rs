@@ -6,6 +6,7 @@
 //! the order in which they were read.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use iggy_binary_protocol::{EvictionReason, Operation, WireName, WirePollingStrategy};
@@ -42,9 +43,9 @@ pub enum Flavour {
     Release,
 }
 
-/// How the core answers.
+/// What a broker is started with.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ServerOptions {
     /// User names and passwords; the first has id 0.
     pub users: Vec<(String, String)>,
     /// Personal access tokens accepted from the start.
@@ -63,10 +64,8 @@ pub struct Settings {
     pub discard: bool,
     /// Cluster id stamped on committed replies.
     pub cluster: u128,
-    /// Advertised address.
-    pub ip: String,
-    /// Advertised port.
-    pub port: u16,
+    /// The address to listen on and to advertise. With port 0 a server picks a free one.
+    pub address: SocketAddr,
 }
 
 /// The next action of the TCP front.
@@ -98,7 +97,7 @@ pub enum Delivery {
 /// The broker's state.
 #[derive(Debug)]
 pub struct Core {
-    pub(super) settings: Settings,
+    pub(super) settings: ServerOptions,
     pub(super) nodes: Nodes,
     pub(super) streams: Slots<Stream>,
     /// By node. A node without an entry follows the cluster.
@@ -123,9 +122,9 @@ pub struct Core {
     pub(super) has_hashed: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ServerOptions {
+    fn default() -> ServerOptions {
+        ServerOptions {
             users: vec![("iggy".to_owned(), "iggy".to_owned())],
             tokens: Vec::new(),
             version: "0.9.0".to_owned(),
@@ -135,8 +134,7 @@ impl Default for Settings {
             invalid_batch_status: None,
             discard: false,
             cluster: 0x7469_6465_6761_7465,
-            ip: "127.0.0.1".to_owned(),
-            port: 0,
+            address: (Ipv4Addr::LOCALHOST, 0).into(),
         }
     }
 }
@@ -153,14 +151,14 @@ pub(super) const PING: u32 = codes::PING_CODE;
 
 impl Core {
     /// An empty broker.
-    pub fn new(settings: Settings) -> Core {
+    pub fn new(settings: ServerOptions) -> Core {
         let mut tokens = Slots::default();
         for (number, token) in settings.tokens.iter().enumerate() {
             let name = WireName::new(format!("configured-{number}")).expect("a short name");
             tokens.insert(name, (token.clone(), u64::MAX));
         }
         Core {
-            nodes: Nodes::single(settings.ip.clone(), settings.port),
+            nodes: Nodes::single(settings.address.ip().to_string(), settings.address.port()),
             settings,
             streams: Slots::default(),
             replicas: BTreeMap::new(),

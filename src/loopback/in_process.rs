@@ -9,7 +9,7 @@ use bytes::Bytes;
 use iggy_binary_protocol::HEADER_SIZE;
 
 use super::arrivals::Tally;
-use super::core::{Core, Effect, Inbound, Settings};
+use super::core::{Core, Effect, Inbound, ServerOptions};
 use super::frame::{Framing, RequestHead, framing};
 use super::server::unix_micros;
 use super::v0_10::Context;
@@ -26,7 +26,8 @@ pub struct InProcessBroker {
 impl InProcessBroker {
     /// An empty broker that accepts this user name and password.
     pub fn new(user: (String, String), tally: Tally) -> InProcessBroker {
-        let settings = Settings { users: vec![user], discard: true, ..Settings::default() };
+        let settings =
+            ServerOptions { users: vec![user], discard: true, ..ServerOptions::default() };
         InProcessBroker { core: Core::new(settings), tally }
     }
 

@@ -19,7 +19,7 @@ use iggy_binary_protocol::{
 
 use super::answer::{Answer, Call, INVALID_COMMAND, result};
 use super::catalog::{ConsumerKey, Partition, Topic};
-use super::core::{Core, Flavour, POLL_ON_PRIMARY, Settings};
+use super::core::{Core, Flavour, POLL_ON_PRIMARY, ServerOptions};
 use super::faults::{Fault, Op};
 use super::frame::Frame;
 use super::inbound::Action;
@@ -172,7 +172,7 @@ impl Core {
         batch: VerifiedBatch,
         now: u64,
     ) -> Option<(u64, u64)> {
-        let Settings { segment_bytes, max_topic_bytes, discard, .. } = self.settings;
+        let ServerOptions { segment_bytes, max_topic_bytes, discard, .. } = self.settings;
         let topic = self.topic_mut(target.stream, target.topic)?;
         let segment = topic.options.segment_size(segment_bytes);
         let limit = topic.options.max_size().min(max_topic_bytes);

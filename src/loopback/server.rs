@@ -21,7 +21,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use super::arrivals::Tally;
 use super::control::Control;
-use super::core::{Core, Effect, Flavour, Inbound, Settings};
+use super::core::{Core, Effect, Inbound, ServerOptions};
 use super::frame::{Framing, MAX_REQUEST_SIZE, framing};
 use super::hashing::Hashing;
 use super::hub::Hub;
@@ -38,29 +38,6 @@ const BACKLOG: i32 = 1024;
 
 /// The number of brokers that this process has started.
 static STARTED: AtomicUsize = AtomicUsize::new(0);
-
-/// What a broker is started with.
-#[derive(Clone, Debug)]
-pub struct ServerOptions {
-    /// Address to listen on; port 0 picks one.
-    pub address: String,
-    /// User names and passwords.
-    pub users: Vec<(String, String)>,
-    /// Personal access tokens.
-    pub tokens: Vec<String>,
-    /// Version string of the login reply.
-    pub version: String,
-    /// Server line the broker answers like.
-    pub flavour: Flavour,
-    /// Bytes of a segment unless the topic says otherwise.
-    pub segment_bytes: u64,
-    /// Size limit of a topic that has no `max_topic_size`.
-    pub max_topic_bytes: u64,
-    /// Status for an invalid batch; `None` is silence, as the edge server does.
-    pub invalid_batch_status: Option<u32>,
-    /// Messages are checked, get offsets and are forgotten: for benchmarks.
-    pub discard: bool,
-}
 
 /// A running broker; dropping it ends every thread and connection.
 #[derive(Debug)]
@@ -102,46 +79,11 @@ struct Listening {
     thread: JoinHandle<()>,
 }
 
-impl Default for ServerOptions {
-    fn default() -> ServerOptions {
-        let settings = Settings::default();
-        ServerOptions {
-            address: "127.0.0.1:0".to_owned(),
-            users: settings.users,
-            tokens: settings.tokens,
-            version: settings.version,
-            flavour: settings.flavour,
-            segment_bytes: settings.segment_bytes,
-            max_topic_bytes: settings.max_topic_bytes,
-            invalid_batch_status: settings.invalid_batch_status,
-            discard: settings.discard,
-        }
-    }
-}
-
-impl ServerOptions {
-    fn settings(&self, address: SocketAddr) -> Settings {
-        Settings {
-            users: self.users.clone(),
-            tokens: self.tokens.clone(),
-            version: self.version.clone(),
-            flavour: self.flavour,
-            segment_bytes: self.segment_bytes,
-            max_topic_bytes: self.max_topic_bytes,
-            invalid_batch_status: self.invalid_batch_status,
-            discard: self.discard,
-            ip: address.ip().to_string(),
-            port: address.port(),
-            ..Settings::default()
-        }
-    }
-}
-
 impl Server {
     /// Listens and serves.
     pub fn start(options: ServerOptions) -> io::Result<Server> {
-        let (reserved, address) = reserve(&options.address)?;
-        let core = Hub::new(Core::new(options.settings(address)));
+        let (reserved, address) = reserve(options.address)?;
+        let core = Hub::new(Core::new(ServerOptions { address, ..options }));
         Server::open(core, 0, reserved, address)
     }
 
@@ -149,13 +91,12 @@ impl Server {
     /// the given address. All have the same log:
     /// see [`super::Nodes`] for what makes them differ.
     pub fn start_cluster(options: ServerOptions, count: usize) -> io::Result<Vec<Server>> {
-        let host = options.address.rsplit_once(':').map_or("", |(host, _)| host);
-        let any_port = format!("{host}:0");
-        let address = |node| if node == 0 { &options.address } else { &any_port };
+        let any_port = SocketAddr::new(options.address.ip(), 0);
+        let address = |node| if node == 0 { options.address } else { any_port };
         let doors: Vec<_> =
             (0..count).map(|node| reserve(address(node))).collect::<io::Result<_>>()?;
         let Some((_, first)) = doors.first() else { return Ok(Vec::new()) };
-        let mut core = Core::new(options.settings(*first));
+        let mut core = Core::new(ServerOptions { address: *first, ..options });
         for (_, address) in &doors[1..] {
             core.nodes().add(&address.ip().to_string(), address.port());
         }
@@ -446,9 +387,7 @@ pub(super) fn unix_micros() -> u64 {
 }
 
 /// A port that is ours, whether we listen or not.
-fn reserve(address: &str) -> io::Result<(Socket, SocketAddr)> {
-    let wanted: SocketAddr =
-        address.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+fn reserve(wanted: SocketAddr) -> io::Result<(Socket, SocketAddr)> {
     let reserved = bound_socket(wanted)?;
     let address = reserved.local_addr()?.as_socket();
     let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;

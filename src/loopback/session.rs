@@ -239,7 +239,7 @@ mod tests {
     use iggy_binary_protocol::requests::streams::CreateStreamRequest;
     use iggy_binary_protocol::{Operation, WireEncode, WireOptions, result_code};
 
-    use super::super::core::{Core, Delivery, Effect, Inbound, Settings};
+    use super::super::core::{Core, Delivery, Effect, Inbound, ServerOptions};
     use super::super::testing::{Seen, head, login_body, name, seen};
 
     const EVICTED: u8 = 13;
@@ -251,7 +251,7 @@ mod tests {
 
     impl Bench {
         fn logged_in() -> Bench {
-            let mut core = Core::new(Settings::default());
+            let mut core = Core::new(ServerOptions::default());
             let connection = core.connect("peer".to_owned());
             let mut bench = Bench { core, connection };
             let reply = bench.ask(connection, Operation::Register, 0, 0, &login_body());

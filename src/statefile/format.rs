@@ -657,12 +657,12 @@ mod tests {
 
     #[test]
     fn a_newer_version_is_named() {
-        let bytes = sealed(b"another layout", |h| h[8] = 6);
-        assert_eq!(fault(&bytes), Fault::NewerVersion { seen: 6, known: 5 });
+        let bytes = sealed(b"another layout", |h| h[8] = 8);
+        assert_eq!(fault(&bytes), Fault::NewerVersion { seen: 8, known: 7 });
         let text = decode(&bytes, "a.0.state").unwrap_err().to_string();
         assert_eq!(
             text,
-            "state file a.0.state: format version 6, this program reads versions 1 to 5; start the \
+            "state file a.0.state: format version 8, this program reads versions 1 to 7; start the \
              release that wrote it, or put back the file saved before the upgrade"
         );
     }

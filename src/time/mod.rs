@@ -79,9 +79,11 @@ impl Sub for Millis {
 /// RFC 3339 in UTC with microseconds, the format of every displayed timestamp.
 impl fmt::Display for UnixMicros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A corrupt record may hold a time after the year 9999.
-        let time = jiff::Timestamp::from_microsecond(i64::try_from(self.0).unwrap_or(i64::MAX));
-        write!(f, "{:.6}", time.unwrap_or(jiff::Timestamp::MAX))
+        let seconds = self.0 / 1_000_000;
+        let (year, month, day) = civil_from_days((seconds / 86_400).cast_signed());
+        let [hour, minute, second] = [seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60];
+        let micros = self.0 % 1_000_000;
+        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
     }
 }
 
@@ -91,8 +93,8 @@ const DAYS_PER_ERA: i64 = 146_097;
 /// Days from 0000-03-01 to 1970-01-01.
 const DAYS_BEFORE_1970: i64 = 719_468;
 
-/// Year (0 is 1 BC), month and day of a day counted from 1970-01-01. The values of Postgres need
-/// this function, because their years go beyond 9999, where the calendar of jiff ends.
+/// Year (0 is 1 BC), month and day of a day counted from 1970-01-01. The times of Postgres and of
+/// messages go beyond the year 9999, where the calendar of jiff ends.
 #[inline]
 pub(crate) fn civil_from_days(days: i64) -> (i64, u64, u64) {
     let days = days + DAYS_BEFORE_1970;
@@ -143,7 +145,7 @@ mod tests {
             assert_eq!(UnixMicros(micros).to_string(), text);
         }
         // A corrupt record may hold a date in the far future, which must not overflow.
-        assert!(UnixMicros(u64::MAX).to_string().ends_with('Z'));
+        assert_eq!(UnixMicros(u64::MAX).to_string(), "586524-01-19T08:01:49.551615Z");
     }
 
     #[test]

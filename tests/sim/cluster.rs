@@ -10,7 +10,7 @@ use crate::iggy_wire::encode::{Credentials, Envelope, Outgoing, encode, encode_l
 use crate::iggy_wire::frame::{HEADER_LEN, ServerHeader};
 use crate::iggy_wire::v010::{self, PollLimits, Stamps};
 use crate::iggy_wire::{MessageView, Relay, Request, Verify, record};
-use crate::loopback::core::{Core, Effect, Inbound, Settings};
+use crate::loopback::core::{Core, Effect, Inbound, ServerOptions};
 use crate::loopback::log::{Log, VerifiedBatch};
 use crate::loopback::{LateSend, ServerVersion};
 
@@ -68,7 +68,7 @@ pub struct Found {
 impl Cluster {
     /// With as many nodes as addresses; the first one leads.
     pub fn new(key: &str, addresses: &[&str]) -> Cluster {
-        let mut core = Core::new(Settings::default());
+        let mut core = Core::new(ServerOptions::default());
         for (number, address) in addresses.iter().enumerate() {
             let (host, port) = address.rsplit_once(':').expect("host:port");
             let port = port.parse().expect("a port");

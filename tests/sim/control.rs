@@ -169,9 +169,7 @@ impl Control {
         for (mirror, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
             control.recall_pause(world, &mirror.key);
             let now = world.agenda.clock().wall;
-            let selection = &mirror.selection;
-            let start =
-                mirror_start(mirror, selection, first_topic, &found, control.placement, now);
+            let start = mirror_start(mirror, first_topic, &found, control.placement, now);
             let saved = start.unwrap_or_else(|_| {
                 control.broken.push(mirror.key.clone());
                 SavedSource::default()

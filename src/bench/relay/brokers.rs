@@ -477,7 +477,7 @@ fn start(
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = match site {
         Some(Site { namespace, address }) => {
-            let options = ServerOptions { address: format!("{address}:0"), ..options };
+            let options = ServerOptions { address: (*address, 0).into(), ..options };
             namespace.run(|| Server::start(options))
         }
         None => Server::start(options),

@@ -13,7 +13,7 @@ use std::path::Path;
 use iggy_binary_protocol::responses::system::DescribeOptionsResponse;
 use iggy_binary_protocol::{Operation, WireDecode};
 
-use crate::loopback::core::{Core, Delivery, Effect, Flavour, Inbound, Settings};
+use crate::loopback::core::{Core, Delivery, Effect, Flavour, Inbound, ServerOptions};
 use crate::loopback::frame::{Framing, Header, RequestHead, framing};
 
 const EXPECTED_EXCHANGES: usize = 52;
@@ -40,13 +40,13 @@ fn number_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes[at..at + N].try_into().expect("inside the frame")
 }
 
-fn settings(frames: &BTreeMap<u32, (String, Vec<u8>)>) -> Settings {
-    Settings {
+fn settings(frames: &BTreeMap<u32, (String, Vec<u8>)>) -> ServerOptions {
+    ServerOptions {
         version: "0.9.0-edge.5".to_owned(),
         flavour: Flavour::Edge5,
         cluster: u128::from_le_bytes(number_at(&frames[&14].1, 32)),
-        port: u16::from_le_bytes(number_at(&frames[&12].1, 256 + 45)),
-        ..Settings::default()
+        address: ([127, 0, 0, 1], u16::from_le_bytes(number_at(&frames[&12].1, 256 + 45))).into(),
+        ..ServerOptions::default()
     }
 }
 
@@ -98,7 +98,7 @@ fn assert_same_catalogue(seen: &[u8], expected: &[u8]) {
 #[test]
 fn requests_of_the_official_client_are_all_accepted() {
     let frames = recording("sdk_");
-    let mut core = Core::new(Settings::default());
+    let mut core = Core::new(ServerOptions::default());
     let connection = core.connect("127.0.0.1:1".to_owned());
     // From 43 on the recording is of another connection whose login was left out.
     let requests = frames.iter().filter(|(number, _)| *number % 2 == 1 && **number < 43);

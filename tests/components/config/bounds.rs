@@ -98,8 +98,8 @@ fn a_budget_that_cannot_work_is_refused_with_the_figures() {
     let enough = "shards = 2\nmax_buffered_bytes = \"16896KiB\"";
     read(&changed("shards = \"auto\"", enough)).unwrap();
     refuses(
-        &changed("shards = \"auto\"", "shards = 64"),
-        1,
+        &changed("shards = \"auto\"", "shards = 64\nmax_buffered_bytes = \"128MiB\""),
+        4,
         "daemon.max_buffered_bytes",
         &["128MiB split over 64 shards", "fewer shards"],
     );

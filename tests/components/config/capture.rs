@@ -338,10 +338,9 @@ fn routing_next_to_a_route_transform_is_refused() {
     let both = format!("{EXAMPLE}[sources.shop.transforms.route]\ntopic_field = \"a\"\n");
     let errors = read(&both).unwrap_err();
     let findings = errors.findings();
-    assert_eq!(findings.len(), 2, "{errors}");
+    assert_eq!(findings.len(), 1, "{errors}");
     let pieces = ["transforms.route next to routing.topic_column", "one place"];
     says(&findings[0], 21, "sources.shop.routing.topic_column", &pieces);
-    says(&findings[1], 43, "sources.shop.transforms", &["not available in this version"]);
 }
 
 #[test]
@@ -498,7 +497,6 @@ fn tables_are_names() {
     let tables = |to: &str| BOUND.replace("\"*\"", to);
     refuses(&tables("\"public.orders\""), 11, key, &["alone", "or \"*\""]);
     refuses(&tables("[]"), 11, key, &["an empty list"]);
-    refuses(&tables("[\"public.*\"]"), 11, key, &["a pattern", "one by one"]);
     refuses(&tables("[\"a.b.c\"]"), 11, key, &["more than schema and table", "double quotes"]);
     refuses(&tables("[\"a\", \"public.a\"]"), 11, key, &["public.a is listed twice"]);
     refuses(&BOUND.replace("tables = \"*\"\n", ""), 7, key, &["missing", "public.orders"]);
@@ -518,8 +516,6 @@ fn slots_and_envelopes_are_checked() {
         refuses(&text, 12, "sources.shop.slot", &["not a valid slot name", "a-z, 0-9 and '_'"]);
     }
     let key = |key: &str| format!("sources.shop.{key}");
-    let later = changed(&[("\"record\"", "\"debezium\"")]);
-    refuses(&later, 16, &key("envelope"), &["not available in this version"]);
     let two =
         changed(&[("decoder =", "payload_column = \"b\"\npayload_format = \"text\"\ndecoder =")]);
     refuses(&two, 18, &key("envelope"), &["next to payload_column"]);

@@ -140,7 +140,7 @@ fn the_documented_example_loads_with_every_default() {
     assert_eq!(source.discovery_interval, Duration::from_secs(5));
     assert_eq!(source.degraded_after, Duration::from_secs(60));
     assert_eq!(source.commit_failure_threshold, 16);
-    assert_eq!(source.max_batch_bytes, 8 << 20);
+    assert_eq!(source.max_batch_bytes, 40 << 20);
     assert_eq!(source.on_offset_expired, OnOffsetExpired::EarliestAvailable);
     assert_eq!(source.on_history_changed, OnHistoryChanged::Fail);
     assert_eq!(source.on_destination_lost, OnDestinationLost::Fail);
@@ -159,7 +159,7 @@ shards = 3
 max_buffered_bytes = "64MiB"
 drain_timeout = "5s"
 log_format = "json"
-log_level = "info,crate::shard=debug"
+log_level = "info,tidegate::shard=debug"
 [clusters.a]
 addresses = ["a1:8090", "[::1]:8090"]
 token = "${env:IGGY_PASSWORD}"
@@ -250,22 +250,6 @@ fn unknown_tables_are_refused_with_a_suggestion() {
 }
 
 #[test]
-fn keys_of_later_versions_are_named_as_such() {
-    refuses(
-        &with_source_key("exclude = []"),
-        24,
-        "sources.orders.exclude",
-        &["not available in this version"],
-    );
-    refuses(
-        &changed("[clusters.west]", "tls = true\n[clusters.west]"),
-        10,
-        "clusters.east.tls",
-        &["not available in this version"],
-    );
-}
-
-#[test]
 fn unknown_words_list_the_allowed_ones() {
     refuses(
         &with_source_key("on_offset_expired = \"earliest\""),
@@ -286,10 +270,10 @@ fn unknown_words_list_the_allowed_ones() {
         &["did you mean \"earliest\"?"],
     );
     refuses(
-        &with_source_key("on_bad_record = \"skip\""),
+        &with_source_key("on_bad_record = \"skipp\""),
         24,
         "sources.orders.on_bad_record",
-        &["\"skip\" is not available in this version", "\"fail\""],
+        &["did you mean \"skip\"?", "\"fail\""],
     );
     refuses(
         &changed("shards = \"auto\"", "log_format = \"xml\""),
@@ -306,15 +290,7 @@ fn unknown_words_list_the_allowed_ones() {
 }
 
 #[test]
-fn other_kinds_are_not_available_yet() {
-    for kind in ["postgres_poll", "http", "file", "random"] {
-        refuses(
-            &changed("kind = \"iggy\"", &format!("kind = \"{kind}\"")),
-            15,
-            "sources.orders.kind",
-            &[kind, "not available in this version", "\"iggy\""],
-        );
-    }
+fn a_mistyped_or_missing_kind_is_refused() {
     refuses(
         &changed("kind = \"iggy\"", "kind = \"igy\""),
         15,

@@ -142,8 +142,6 @@ fn unusable_names_are_refused() {
         ("  ", "blanks only"),
         (long.as_str(), "more than 255 bytes"),
         ("a\\u0007b", "control characters"),
-        ("orders-*", "names, not patterns"),
-        ("*", "names, not patterns"),
     ] {
         refuses(
             &changed("topic = \"events\"", &format!("topic = \"{name}\"")),

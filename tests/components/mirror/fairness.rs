@@ -30,8 +30,10 @@ fn a_large_message_gets_its_turn_at_the_pool() {
     w.write_sized(true, 0, &[3800 << 10]);
     let begun = w.now;
     w.until("copied", |w| copied(w, 0, 1));
-    // The feeds that waited longer read after the first ack. The third one frees that memory.
-    assert!(w.now - begun < 3 * 3000, "{} ms", w.now - begun);
+    // The pacing takes the slow acks for a queue and shrinks the sends for about 12 s, so their
+    // memory returns slowly. The other feeds must not take it meanwhile.
+    assert!(w.now - begun < 7 * 3000, "{} ms", w.now - begun);
+    assert!((1..9).all(|partition| !copied(&mut w, partition, 2000)), "{:#?}", w.feeds());
 }
 
 #[test]

@@ -384,7 +384,9 @@ fn live(seed: u64, beside: Beside) -> usize {
     w.up.core.starting_until(0);
     w.down.core.starting_until(0);
     if nodes {
-        // Followers go on lagging.
+        // One follower goes on lagging. Messages that a majority lacks for good are a lost tail.
+        let primary = w.down.core.nodes().primary().expect("a primary");
+        w.down.core.nodes().set_lag((primary + 1) % NODES, 0);
         for node in 0..NODES {
             w.reach_node(node, true);
             w.down.core.nodes().set_named(node, None);

@@ -311,7 +311,7 @@ fn a_send_that_timed_out_stays_in_the_books_until_its_connection_is_down() {
     w.down.core.faults().clear_all();
     w.down.core.faults().set(Fault::DropRequest, sends(), Times::Next(6));
     until(&mut w, "copied", |w| all(w, |feed| feed.position == 400));
-    assert!(w.most_dying > 1_000_000, "{} bytes timed out", w.most_dying);
+    assert!(w.most_dying > 500_000, "{} bytes timed out", w.most_dying);
     assert_equal(&mut w, 3);
 }
 

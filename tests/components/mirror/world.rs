@@ -14,7 +14,7 @@ use crate::config::{ClusterPlan, MirrorPlan, TopicPlan};
 use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::session::{Credentials, Delivery, Session};
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo, Verify, build, record};
-use crate::loopback::core::{Core, Delivery as How, Effect, Inbound, Settings};
+use crate::loopback::core::{Core, Delivery as How, Effect, Inbound, ServerOptions};
 use crate::loopback::frame::{Frame, RequestHead};
 use crate::loopback::log::Log;
 use crate::net::error::{ConnFailure, Place};
@@ -164,7 +164,7 @@ impl World {
     pub fn new(plan: MirrorPlan) -> World {
         heap::watch_nothing();
         let broker = |cluster: &ClusterPlan| Broker {
-            core: Core::new(Settings::default()),
+            core: Core::new(ServerOptions::default()),
             up: true,
             addresses: vec![cluster.addresses[0].as_str().into()],
             node_up: vec![true],

@@ -130,7 +130,10 @@ fn a_daemon_out_of_memory_ends_and_the_next_one_loses_and_repeats_nothing() {
     // It may buffer more than it can get.
     let rig = rig(&pair, 2).with(|config| config.daemon("max_buffered_bytes", "512MiB"));
     rig.write_all(0..500);
-    let mut daemon = Daemon::start_after("ulimit -v 100000", &rig.home, &rig.config);
+    // The program's code counts against the limit, and its size depends on how it was built.
+    let program = std::fs::metadata(env!("CARGO_BIN_EXE_tidegate")).unwrap().len();
+    let ulimit = format!("ulimit -v {}", program / 1024 + 50_000);
+    let mut daemon = Daemon::start_after(&ulimit, &rig.home, &rig.config);
     rig.copied(&mut daemon);
     for partition in 0..2 {
         let large = Message {

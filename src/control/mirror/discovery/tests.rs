@@ -87,6 +87,7 @@ impl Upstream {
                 let found = self.topics.get(&TopicName::new(stream, topic));
                 Ok(Reply::Topic(found.map(|at| info(topic, *at))))
             }
+            Request::Stats => Err(CallError::Failed(Failure::Refused(ServerError::UNAUTHORIZED))),
             other => panic!("upstream is asked {other:?}"),
         }
     }

@@ -293,7 +293,9 @@ impl World {
     fn settle(&mut self) -> Millis {
         for _ in 0..200 {
             let now = self.now();
-            let (topic, side, request) = match next_request(&mut self.machine, now) {
+            let next = next_request(&mut self.machine, now);
+            self.collect();
+            let (topic, side, request) = match next {
                 Err(until) => return until,
                 Ok(next) => next,
             };

@@ -16,7 +16,7 @@ use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo};
-use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
+use crate::loopback::core::{Core, Delivery, Effect, Inbound, ServerOptions};
 use crate::loopback::{Fault, Scope, ServerVersion, Times};
 use crate::net::error::{ConnFailure, Place};
 use crate::time::Millis;
@@ -62,7 +62,7 @@ pub struct Rig {
 impl Rig {
     /// Three nodes, of which the first is configured. No client is connected.
     pub fn new() -> Rig {
-        let mut core = Core::new(Settings::default());
+        let mut core = Core::new(ServerOptions::default());
         core.set_server_version(ServerVersion::V0_10);
         core.nodes().advertise(0, "10.0.0.1", 1);
         core.nodes().add("10.0.0.2", 1);

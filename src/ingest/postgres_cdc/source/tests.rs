@@ -554,9 +554,10 @@ fn a_table_that_leaves_the_publication_stops_the_capture_with_the_statement_that
     let published = std::mem::take(&mut world.db.published);
     world.pass(10_000);
     assert_eq!(world.reason(0), "table_not_published");
-    let detail = world.report(0, Now::default()).condition.detail;
-    assert!(detail.contains("ALTER PUBLICATION \"slot\" ADD TABLE"), "{detail}");
-    assert!(detail.contains("by hand"), "{detail}");
+    let advice = world.report(0, Now::default()).condition.advice;
+    let advice = crate::status::template::AdviceTemplate::from(&advice).to_string();
+    assert!(advice.contains("ALTER PUBLICATION \"slot\" ADD TABLE"), "{advice}");
+    assert!(advice.contains("by hand"), "{advice}");
     world.db.published = published;
     world.restart(0);
     world.pass(10_000);

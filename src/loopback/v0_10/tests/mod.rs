@@ -12,7 +12,7 @@ use iggy_binary_protocol::{Operation, WireEncode, WireIdentifier};
 
 use super::{BIND, PROTOCOL, ROUTE};
 use crate::loopback::catalog::{Slots, Stream, Topic};
-use crate::loopback::core::{Core, Effect, Inbound, Settings};
+use crate::loopback::core::{Core, Effect, Inbound, ServerOptions};
 use crate::loopback::frame::RequestHead;
 use crate::loopback::testing::{STREAM, TOPIC, login_body, name, request_frame, send_body};
 use crate::loopback::{Fault, Scope, ServerVersion, Times};
@@ -102,7 +102,7 @@ impl Client {
 
 impl Cluster {
     fn new() -> Cluster {
-        let mut core = Core::new(Settings::default());
+        let mut core = Core::new(ServerOptions::default());
         core.set_server_version(ServerVersion::V0_10);
         core.nodes().add("127.0.0.1", 1);
         let options = iggy_binary_protocol::WireOptions::empty();

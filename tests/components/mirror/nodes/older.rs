@@ -177,9 +177,14 @@ fn a_destination_node_that_knows_no_topic_yet_is_no_lost_destination() {
             w.start(1);
             w.run(200 * SECOND);
             let feed = w.feed(0);
-            assert_eq!(feed.condition.reason, "destination_not_ready", "{:?}", feed.condition);
-            let words = if reached { "shows it" } else { "majority needs 2 of 3" };
-            assert!(feed.condition.detail.contains(words), "{}", feed.condition.detail);
+            if reached {
+                assert_eq!(feed.condition.status, Status::Running, "{:?}", feed.condition);
+                assert_eq!(feed.downstream_node.as_deref(), Some("10.0.0.2:1"));
+            } else {
+                assert_eq!(feed.condition.reason, "destination_not_ready", "{:?}", feed.condition);
+                let detail = feed.condition.detail;
+                assert!(detail.contains("majority needs 2 of 3"), "{detail}");
+            }
             let is_making =
                 |message: &ShardMessage| matches!(message, ShardMessage::EnsureDestination { .. });
             assert!(!w.to_control.iter().any(is_making), "nothing is lost");
