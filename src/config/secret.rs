@@ -91,9 +91,13 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, FindingText
         let content = secrets.file(path).map(Secret::from).map_err(|error| FindingText {
             seen: format!("file {path:?} {error}"),
             expected: "a readable text file that holds the value".to_owned(),
-            advice: format!(
-                "create {path:?} or let the user that runs tidegate read it, or use ${{env:NAME}}"
-            ),
+            advice: match error {
+                SecretError::NotText => "save the file as UTF-8".to_owned(),
+                _ => format!(
+                    "create {path:?} or let the user that runs tidegate read it, or use \
+                     ${{env:NAME}}"
+                ),
+            },
         })?;
         return Ok(without_final_newline(content.expose()).into());
     }

@@ -38,7 +38,10 @@ fn has_rfc_3339_form(text: &str) -> bool {
         return false;
     };
     let fraction = rest.iter().take_while(|byte| matches!(byte, b'.' | b'0'..=b'9')).count();
-    matches!(&rest[fraction..], [] | [b'Z' | b'z'] | [b'+' | b'-', _, _, b':', _, _])
+    match &rest[fraction..] {
+        [b'+' | b'-', hours @ .., b':', _, _] => hours.len() == 2 && hours < b"24".as_slice(),
+        zone => matches!(zone, [] | [b'Z' | b'z']),
+    }
 }
 
 #[cfg(test)]
@@ -66,6 +69,7 @@ mod tests {
             "20240101T000000Z",
             "2024-01-01T23:59:60Z",
             "2024-01-01T00:00:00+01",
+            "2024-01-01T00:00:00+24:00",
             "2024-01-01T00:00:00[Europe/Paris]",
         ] {
             assert_eq!(Timestamp::parse(text), None, "{text}");

@@ -450,9 +450,10 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 /// Reads a PEM file, which errors call `name`.
 pub(crate) fn read_named(path: &Path, name: &str) -> Result<Vec<u8>, TlsError> {
     match text_file::read(path, FILE_LIMIT) {
-        // Bundles have remarks in other encodings between their blocks, which are ASCII.
+        // A bundle is joined from files, so it may have further byte order marks, and remarks in
+        // other encodings. Its blocks are ASCII.
         Ok(text) | Err(TextFileError::Malformed { lossy: text }) => {
-            Ok(text.expose().as_bytes().to_vec())
+            Ok(text.expose().replace('\u{feff}', "").into_bytes())
         }
         Err(TextFileError::Unreadable(error)) => Err(setup(format!("{name}: {error}"))),
         Err(error) => Err(setup(format!("{name} {error}; expected a PEM file"))),

@@ -136,10 +136,11 @@ fn files_that_cannot_be_used_are_named() {
 }
 
 #[test]
-fn a_bundle_may_have_remarks_in_latin_1() {
+fn a_bundle_may_have_marks_and_remarks_in_latin_1() {
     let (chain, _) = chain_with_version_1(2);
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(file.path(), [b"# Z\xfcrich\n", pem(&chain[1]).as_bytes()].concat()).unwrap();
+    let marked = format!("\u{feff}{}", pem(&chain[1]));
+    fs::write(file.path(), [b"# Z\xfcrich\n", marked.as_bytes()].concat()).unwrap();
     let found = certificates_in(&read(file.path()).unwrap(), "the bundle").unwrap();
     assert_eq!(found[0].as_ref(), chain[1]);
 }
