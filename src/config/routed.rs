@@ -129,6 +129,7 @@ pub(crate) struct DeliveryPlan {
     pub key: SourceKey,
     /// The destination cluster.
     pub to: Arc<ClusterPlan>,
+    pub accepted_risks: super::AcceptedRisks,
     pub routing: RoutingPlan,
     /// The written rules, followed by those that the other routing keys have become.
     pub rules: Arc<RuleSet>,

@@ -94,6 +94,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         section.count_or("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES, USUAL_IN_FLIGHT_BATCHES);
     // The fields that may return early come last, so that every key is checked.
     Some(DeliveryPlan {
+        accepted_risks: crate::config::AcceptedRisks::read(section),
         auto_create: section.boolean_or("auto_create", true),
         require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
         max_batch_bytes: batch_bytes.unwrap_or(1 << 20),
