@@ -223,7 +223,7 @@ mod tests {
         let mut feed = running(key, 0, 0);
         feed.lag_messages = lag;
         let mut aggregator = Aggregator::new(info(1, &[key]));
-        let mut view = aggregator.derive(at(second), vec![shard(0, 1, vec![feed]).into()], vec![]);
+        let mut view = aggregator.derive(at(second), vec![shard(0, 1, vec![feed])], vec![]);
         view.sources[0].lag.age = Some(Duration::ZERO);
         view.sources[0].lag_as_of = Some(at(as_of).wall.0);
         view.sources[0].feeds[0].rates.messages_per_second = second as f64;

@@ -232,7 +232,7 @@ mod tests {
     fn a_blocked_table_degrades_a_running_capture_and_hides_no_other_condition() {
         let mut memory = BlockedSince::default();
         let mut shown = |second, status, stage: SnapshotStage| {
-            let mut feed = RoutedReport::from(capture("shop", condition(status, "other", 0)));
+            let mut feed = capture("shop", condition(status, "other", 0));
             let slot = feed.status.slot.as_mut().unwrap();
             slot.snapshots = vec![table(1, stage.clone(), 0), table(2, stage, 0)];
             memory.apply(at(second), &mut feed);

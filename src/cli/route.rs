@@ -98,7 +98,7 @@ fn explain(config: &Config, args: &ExplainArgs) -> Result<String, (Exit, String)
         row,
         key: args.key.clone(),
         payload: args.payload.clone(),
-        headers: args.header.iter().cloned().collect(),
+        headers: args.header.clone(),
         operation: SAMPLE_OPERATIONS.into_iter().find(is_given),
         from: args.from.clone(),
     };

@@ -14,10 +14,10 @@ fn calls() -> [Request; 8] {
     [
         poll(PollFrom::Offset(5), POLL_COUNT),
         poll_since(1_000, POLL_COUNT),
-        Request::Topics { stream: "s".into() }.into(),
-        Request::Topic { stream: "s".into(), topic: "t".into() }.into(),
-        Request::Stream { stream: "s".into() }.into(),
-        Request::Streams.into(),
+        Request::Topics { stream: "s".into() },
+        Request::Topic { stream: "s".into(), topic: "t".into() },
+        Request::Stream { stream: "s".into() },
+        Request::Streams,
         Request::Users,
         Request::Grants { user: "u".into() },
     ]
@@ -37,7 +37,7 @@ pub(super) fn replies(data: &[u8]) -> bool {
     }
     let Ok((header, translated)) = translated else { return false };
     let Translated::Reply { status, body } = translated else { panic!("a third request") };
-    match Expect::of(&call).decode(None, &ReplyHeader { status, ..header }, body) {
+    match Expect::of(call).decode(None, &ReplyHeader { status, ..header }, body) {
         Ok(Ok(Reply::Polled(polled))) => check_poll(&polled),
         decoded => decoded.is_ok(),
     }

@@ -145,7 +145,7 @@ impl PendingRequest {
     ) -> PendingRequest {
         PendingRequest {
             recipient,
-            expected_reply: expect.into(),
+            expected_reply: expect,
             reply_limit: limit,
             timeout,
             write_progress: WriteProgress::Queued,

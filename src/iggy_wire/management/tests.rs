@@ -18,7 +18,7 @@ fn decoded(expected: Expect, body: &[u8]) -> Result<Reply, WireError> {
 }
 
 fn body_of(call: &Request) -> Bytes {
-    encode(&call, Envelope { client: 1, session: 2, number: 3 }).unwrap().head.slice(HEADER_LEN..)
+    encode(call, Envelope { client: 1, session: 2, number: 3 }).unwrap().head.slice(HEADER_LEN..)
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub(crate) fn topic_row(name: &str, created_at: u64) -> Vec<u8> {
 }
 
 pub(crate) fn poll(from: PollFrom, count: u32) -> Request {
-    Request::Poll { stream: "s".into(), topic: "t".into(), partition: 0, from, count }.into()
+    Request::Poll { stream: "s".into(), topic: "t".into(), partition: 0, from, count }
 }
 
 pub(crate) fn poll_since(time: u64, count: u32) -> Request {
@@ -85,7 +85,7 @@ pub(crate) fn translator() -> Translator {
 impl Translator {
     /// Translates a call that has this number.
     pub(crate) fn ask(&mut self, call: &Request, number: u64, limit: u32) -> Option<Outgoing> {
-        let request = encode(&call, Envelope { client: 1, session: 1, number }).ok()?;
+        let request = encode(call, Envelope { client: 1, session: 1, number }).ok()?;
         Some(self.translate_request(&request, limit, CreationTimes::StandIns))
     }
 

@@ -46,9 +46,9 @@ fn exchange(
         match translator.answer(status, &body).unwrap() {
             (_, Translated::AskAgain(again)) => frame = again,
             (header, Translated::Reply { status, body }) => {
-                assert!(header.request == 7 && Expect::of(&call).answers(header.operation));
+                assert!(header.request == 7 && Expect::of(call).answers(header.operation));
                 let header = ReplyHeader { status, ..header };
-                return Expect::of(&call).decode(None, &header, body).unwrap();
+                return Expect::of(call).decode(None, &header, body).unwrap();
             }
         }
     }
@@ -229,7 +229,7 @@ fn a_cut_message_is_never_returned() {
 }
 
 fn looked_up(stream: &str, topic: &str, created_at: u64) -> TopicInfo {
-    let call = Request::Topic { stream: stream.into(), topic: topic.into() }.into();
+    let call = Request::Topic { stream: stream.into(), topic: topic.into() };
     let partition = [&[0; 4][..], &created_at.to_le_bytes(), &[0; 28]].concat();
     let reply = [topic_row(topic, created_at), partition].concat();
     let answer = exchange(&mut translator(), (&call, NO_LIMIT), |_| Ok(reply.clone()));
@@ -250,7 +250,7 @@ fn a_topic_keeps_its_settings_and_has_a_creation_time_that_depends_only_on_its_n
     assert!(CreationTime(1_700_000_000_000_000).to_string().starts_with("2023-"));
 
     let list = [topic_row("a", 1), topic_row("orders", 2)].concat();
-    let call = Request::Topics { stream: "shop".into() }.into();
+    let call = Request::Topics { stream: "shop".into() };
     let answer = exchange(&mut translator(), (&call, NO_LIMIT), |_| Ok(list.clone()));
     let Reply::Topics(topics) = answer.unwrap() else { panic!("no list") };
     assert_eq!(topics[1], TopicInfo { partitions: Vec::new(), ..info });
@@ -263,8 +263,8 @@ fn no_write_reaches_the_server() {
     let record = build_record(&[message]).unwrap();
     let consumer = Consumer::Group(group());
     let writes = [
-        Request::Send { stream: stream(), topic: topic(), to: SendTo::Balanced, record }.into(),
-        Request::CreateStream { stream: stream() }.into(),
+        Request::Send { stream: stream(), topic: topic(), to: SendTo::Balanced, record },
+        Request::CreateStream { stream: stream() },
         Request::JoinGroup { stream: stream(), topic: topic(), group: group() },
         Request::DeleteTopic { stream: stream(), topic: topic() },
         Request::StoreOffset {
@@ -287,7 +287,7 @@ fn no_write_reaches_the_server() {
 #[test]
 fn replies_find_their_requests_although_some_are_repeated_and_others_discarded() {
     let translator = &mut translator();
-    let calls = [poll(PollFrom::Offset(0), 2), Request::Streams.into(), Request::Ping.into()];
+    let calls = [poll(PollFrom::Offset(0), 2), Request::Streams, Request::Ping];
     for (number, call) in (1..).zip(&calls) {
         translator.ask(call, number, NO_LIMIT);
     }

@@ -33,7 +33,7 @@ fn a_large_message_gets_its_turn_at_the_pool() {
     // The pacing takes the slow acks for a queue and shrinks the sends for about 12 s, so their
     // memory returns slowly. The other feeds must not take it meanwhile.
     assert!(w.now - begun < 21_000, "{} ms", w.now - begun);
-    assert!((1..9).all(|partition| !copied(&mut w, partition, 2000)), "{:#?}", w.feeds());
+    assert!((1..9).all(|partition| !copied(&w, partition, 2000)), "{:#?}", w.feeds());
 }
 
 #[test]

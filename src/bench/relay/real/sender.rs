@@ -49,7 +49,7 @@ impl RecordSender {
         let bytes = record.len();
         let primary = self.primaries.entry((topic.to_owned(), partition)).or_default().clone();
         let to = SendTo::Partition(partition);
-        let call = Request::Send { stream: stream.into(), topic: topic.into(), to, record }.into();
+        let call = Request::Send { stream: stream.into(), topic: topic.into(), to, record };
         let pending = self.client.start(async move |it| deliver(it, &call, &primary).await)?;
         self.in_flight.push_back((bytes, pending));
         Ok(())

@@ -339,7 +339,7 @@ impl ClusterAdmin for Connected {
     }
 
     async fn attempt(&self, request: &Request) -> Result<Reply, CallError> {
-        self.0.borrow_mut().answer(request).map_err(Into::into)
+        self.0.borrow_mut().answer(request)
     }
 
     async fn sleep(&self, _: std::time::Duration) {}

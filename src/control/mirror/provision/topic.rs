@@ -240,21 +240,17 @@ impl ProvisionedTopic {
     pub fn call(&self, catalogue: Option<&BTreeSet<String>>) -> Request {
         let TopicName { stream, topic } = self.subject().clone();
         match self.step {
-            ProvisionStep::LoopGuard(step) => return self.checks.loop_guard.call(step, &self.name),
+            ProvisionStep::LoopGuard(step) => self.checks.loop_guard.call(step, &self.name),
             ProvisionStep::FindStart(query) => {
                 let partition = query.partition;
                 let time = query.time();
-                return Request::FirstSince { stream, topic, partition, time };
+                Request::FirstSince { stream, topic, partition, time }
             }
             ProvisionStep::DateStart { partition, offset } => {
                 Request::Poll { stream, topic, partition, from: PollFrom::Offset(offset), count: 1 }
             }
             ProvisionStep::UpdateOption => {
-                return Request::UpdateTopic {
-                    stream,
-                    topic,
-                    options: self.checks.options.update(),
-                };
+                Request::UpdateTopic { stream, topic, options: self.checks.options.update() };
             }
             ProvisionStep::FindUpstream | ProvisionStep::FindDownstream | ProvisionStep::Ended => {
                 Request::Topic { stream, topic }

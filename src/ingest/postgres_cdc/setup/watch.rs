@@ -49,6 +49,6 @@ impl Watch {
             "reserved",
             fix,
         );
-        Some(finding.into())
+        Some(finding)
     }
 }

@@ -367,7 +367,7 @@ impl<'a> TopicValidator<'a> {
                 CreationTime(info.created_at),
                 CreationTime(known)
             );
-            return self.history_changed(seen, "the topic that was copied", policy.into());
+            return self.history_changed(seen, "the topic that was copied", policy);
         }
         let mut partitions = saved.iter().map(|feed| feed.partition);
         if let Some(partition) = partitions.find(|it| *it >= info.partitions_count) {

@@ -19,6 +19,33 @@ mod reply;
 #[path = "../../../../src/iggy_wire/v010/request.rs"]
 mod request;
 
+// These stand for types that `command` only names.
+mod decode {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct StreamTotals;
+}
+
+mod grants {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Grants;
+}
+
+mod management {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Consumer;
+
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct GroupInfo;
+}
+
+mod users {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Ids;
+
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct UserInfo;
+}
+
 mod record {
     #[derive(Clone, Debug)]
     pub struct Relay;
@@ -39,7 +66,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use iggy_binary_protocol as sdk;
-use sdk::requests::{messages, system, users};
+use sdk::requests::{messages, system, users as logins};
 use sdk::responses::messages::{PartitionRouteResponse, PollMessagesResponseHeader};
 use sdk::responses::streams::get_stream::TopicHeader;
 use sdk::responses::system::get_cluster_metadata::{ClusterMetadataResponse, ClusterNodeResponse};
@@ -106,14 +133,14 @@ fn logins_and_binds_are_those_of_the_sdk() {
         sdk_name: name("tidegate"),
         sdk_version: name("1.2.3"),
     };
-    let secret = || users::login_register::BindSecret::new(Box::new(SECRET));
+    let secret = || logins::login_register::BindSecret::new(Box::new(SECRET));
     let mut password = prefixed();
     let mut token = prefixed();
     let mut bind = prefixed();
     request::put_login(&mut password, &SECRET, Some("user"), "word").expect("a login");
     request::put_login(&mut token, &SECRET, None, "token").expect("a login");
     request::put_bind(&mut bind, &SECRET, (7 << 70, 8), 9);
-    let theirs = users::LoginRegisterRequest {
+    let theirs = logins::LoginRegisterRequest {
         version_info: version_info(),
         bind_secret: secret(),
         username: name("user"),
@@ -121,7 +148,7 @@ fn logins_and_binds_are_those_of_the_sdk() {
         client_context: None,
     };
     assert_eq!(password, theirs.to_bytes());
-    let theirs = users::LoginRegisterWithPatRequest {
+    let theirs = logins::LoginRegisterWithPatRequest {
         version_info: version_info(),
         bind_secret: secret(),
         token: "token".into(),
