@@ -4,10 +4,10 @@
 //! parts:
 //!
 //! * [`Setup`] checks or creates the slot and the publication.
-//! * [`Stream`] decodes replication messages into [`Row`]s. It keeps table definitions in
+//! * [`Stream`] decodes replication messages into `Row`s. It keeps table definitions in
 //!   `postgres::relation`, buffers streamed transactions in [`spill`], and reads the text plug-in's
 //!   output with `test_decoding`.
-//! * [`Envelope`] encodes a row as a message, whose id comes from [`ids`].
+//! * `Envelope` encodes a row as a message, whose id comes from [`ids`].
 //! * [`confirm::Confirm`] decides which LSN is reported to the server, and when.
 //!
 //! [`position`] is the restart point, [`lineage`] follows tables across renames, [`coalesce`] paces
