@@ -561,8 +561,7 @@ impl Producer {
 
     /// The time at which a retry delay ends, and [`Producer::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
-        let lookups =
-            self.topic_lookups.next_timeout(&self.destinations, self.queues.is_draining());
+        let lookups = self.topic_lookups.next_timeout(&self.destinations, &self.queues);
         lookups.into_iter().chain(self.queues.wake_at()).chain(self.places.next_timeout()).min()
     }
 
@@ -570,6 +569,12 @@ impl Producer {
     /// repeat their acked part. No other batch is begun, and no send starts from `until` on.
     pub fn drain(&mut self, until: Millis) {
         self.queues.drain(until);
+    }
+
+    /// Whether an orderly stop has a batch left that it can finish. The batch may be waiting for a
+    /// topic, a retry or a connection, with no request outstanding.
+    pub(crate) fn has_batches_to_finish(&self, now: Millis) -> bool {
+        self.queues.has_batches_to_finish(now, &self.destinations)
     }
 
     /// Whether a batch has begun to be sent, but is not fully acked. A restart reads that whole

@@ -571,6 +571,26 @@ fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others() {
 }
 
 #[test]
+fn a_drain_repeats_a_lookup_unless_the_topic_itself_is_the_obstacle() {
+    let denied = Failure::Refused(crate::iggy_wire::ServerError::UNAUTHORIZED);
+    for (failure, can_finish) in [(Failure::Lost, true), (denied, false)] {
+        let mut world = World::new(&routed(""));
+        world.batch(&[(1, "a")]);
+        world.run();
+        world.broken.insert("look s/new".to_owned(), failure);
+        world.batch(&[(2, "a"), (3, "new")]);
+        world.run();
+        world.producer.drain(Millis(u64::MAX));
+        assert_eq!((world.producer.outstanding(), world.producer.is_half_done()), (0, true));
+        assert_eq!(world.producer.has_batches_to_finish(world.now), can_finish);
+        world.broken.clear();
+        world.later(2);
+        assert_eq!(world.producer.is_half_done(), !can_finish);
+        assert!(!world.producer.has_batches_to_finish(world.now));
+    }
+}
+
+#[test]
 fn with_one_place_rows_and_letters_of_topics_not_known_yet_go_in_their_order() {
     let mut world = World::new(&routed(
         "partition_key_column = \"user\"\npartition_key_encoding = \"partition_id\"\n\

@@ -165,10 +165,16 @@ impl TopicLookups {
         self.startup_lookups_until.is_none()
     }
 
-    pub fn next_timeout(&self, destinations: &Destinations, is_draining: bool) -> Option<Millis> {
+    pub fn next_timeout(
+        &self,
+        destinations: &Destinations,
+        queues: &PartitionQueues,
+    ) -> Option<Millis> {
+        let is_draining = queues.is_draining();
+        let needed_below = is_draining.then(|| queues.first_batch_left_out(destinations));
         let idle = self.pending_lookups.iter().filter(|(dest, lookup)| {
             !lookup.is_outstanding
-                && !is_draining
+                && needed_below.is_none_or(|below| queues.delivered_below(**dest) < below)
                 && !self.periodic_refresh.has_outstanding_request(**dest)
         });
         let due = idle.map(|(dest, lookup)| {
@@ -193,9 +199,9 @@ impl TopicLookups {
             return None;
         }
         let now = cx.now;
+        let below = cx.queues.first_blocked_batch(now, cx.destinations);
         let (&dest, lookup) = self.pending_lookups.iter_mut().find(|(dest, lookup)| {
-            let is_needed = !cx.queues.is_draining()
-                || lookup.failures == 0 && cx.queues.drain_needs(now, **dest);
+            let is_needed = !cx.queues.is_draining() || cx.queues.delivered_below(**dest) < below;
             let is_free =
                 !lookup.is_outstanding && !self.periodic_refresh.has_outstanding_request(**dest);
             let is_due = is_free && lookup.retry_not_before <= now;

@@ -14,6 +14,7 @@
 //! * Groups placed by an old partition count are sent before any is placed by the new count.
 //! * A batch is complete when none of its groups remains ([`PartitionQueues::complete`]).
 
+mod drain;
 mod pending_batches;
 mod place;
 mod queue;
@@ -118,6 +119,8 @@ pub struct PartitionQueues {
     /// The number of the first batch such that no part of it, or of any later batch, has been sent
     /// yet.
     first_unsent_batch: u64,
+    /// The value of `first_unsent_batch` before the latest send was prepared.
+    previous_first_unsent_batch: u64,
     drain_deadline: Option<Millis>,
     send_size_limit: SendLimit,
     /// A log line that says that the size limit of sends has changed, and whether it is a warning.
@@ -139,6 +142,7 @@ impl PartitionQueues {
             outstanding: 0,
             sends_to_failing_destinations: 0,
             first_unsent_batch: 0,
+            previous_first_unsent_batch: 0,
             drain_deadline: None,
             send_size_limit: SendLimit::default(),
             send_limit_log_line: None,
@@ -188,7 +192,7 @@ impl PartitionQueues {
         }
         let allows_suspect =
             self.sends_to_failing_destinations < (self.options.concurrent / 2).max(1);
-        let below = self.first_blocked_batch(now);
+        let below = self.first_blocked_batch(now, destinations);
         let (sequence, id, _) = self.scheduler.ready_queues().find(|(_, _, queue)| {
             queue.oldest_batch_number().is_some_and(|batch| batch < below)
                 && (allows_suspect || !destinations.at(queue.dest).is_suspect())
@@ -278,9 +282,9 @@ impl PartitionQueues {
             .collect()
     }
 
-    /// Puts a send that was prepared but not transmitted back into its queue. The messages whose
-    /// flag in `is_delivered` is set are left out and count as delivered, because `exactly_once`
-    /// has found them at the destination.
+    /// Puts the latest send, which was prepared but not transmitted, back into its queue. The
+    /// messages whose flag in `is_delivered` is set are left out and count as delivered, because
+    /// `exactly_once` has found them at the destination.
     pub(crate) fn requeue_undelivered(
         &mut self,
         now: Millis,
@@ -290,6 +294,7 @@ impl PartitionQueues {
     ) {
         let merged = self.end_send(id);
         let (Some(merged), Some(queue)) = (merged, self.scheduler.queue_mut(id)) else { return };
+        self.first_unsent_batch = self.previous_first_unsent_batch;
         let dest = queue.dest;
         split::requeue_without_delivered(
             queue,
@@ -447,7 +452,7 @@ impl PartitionQueues {
 
     /// The time at which a retry delay ends, and [`PartitionQueues::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
-        self.scheduler.next_timeout().filter(|_| !self.is_draining())
+        self.scheduler.next_timeout()
     }
 
     /// Whether a message group of this destination waits to be sent or is outstanding.
@@ -559,57 +564,6 @@ impl PartitionQueues {
         self.options.concurrent == 1
     }
 
-    /// Begins an orderly stop, in which no send starts from `until` on. Only the first call has an
-    /// effect.
-    ///
-    /// The source's position moves by whole batches, so the acked part of an incomplete batch would
-    /// be repeated at the next start. Partly sent batches are therefore finished. No other batch is
-    /// begun, and no failed send is retried.
-    pub fn drain(&mut self, until: Millis) {
-        self.drain_deadline.get_or_insert(until);
-    }
-
-    /// Whether an orderly stop has begun.
-    pub fn is_draining(&self) -> bool {
-        self.drain_deadline.is_some()
-    }
-
-    /// Whether a batch has begun to be sent, but is not fully acked. A restart reads that whole
-    /// batch again, so the messages that have already arrived would be duplicated.
-    pub fn is_half_done(&self) -> bool {
-        self.complete() < self.first_unsent_batch
-    }
-
-    /// Whether an orderly stop still needs the lookup of this destination's topic, because a partly
-    /// sent batch waits for it and there is time left.
-    pub fn drain_needs(&self, now: Millis, dest: DestId) -> bool {
-        self.drain_deadline.is_some_and(|until| now < until)
-            && self
-                .partition_assigner
-                .unassigned_for(dest)
-                .next()
-                .is_some_and(|first| first.batch_number < self.first_unsent_batch)
-    }
-
-    /// The lowest batch number that must not be sent. During an orderly stop, that is the first
-    /// batch that cannot be completed, because the next start would repeat anything sent from there
-    /// on.
-    fn first_blocked_batch(&self, now: Millis) -> u64 {
-        let Some(until) = self.drain_deadline else { return u64::MAX };
-        if now >= until {
-            return 0;
-        }
-        let idle = self.scheduler.all_queues().iter().filter(|queue| !queue.has_outstanding_send);
-        let stuck =
-            idle.filter(|queue| queue.record_being_sent.is_some() || queue.ready_set_key.is_none());
-        let unplaced =
-            self.partition_assigner.oldest_per_destination().map(|(_, item)| item.batch_number);
-        stuck
-            .filter_map(PartitionQueue::oldest_batch_number)
-            .chain(unplaced)
-            .fold(self.first_unsent_batch, u64::min)
-    }
-
     /// The sequence number and destination of the oldest unacked message group, whether or not it
     /// can be sent.
     fn oldest_unacked_message_group(&self) -> Option<(u64, DestId)> {
@@ -662,6 +616,7 @@ impl PartitionQueues {
         }
         let max_bytes = self.send_bounds.max_merged_bytes.min(most);
         let merged = queue.prepare_next_record(max_bytes, ordered, below)?;
+        self.previous_first_unsent_batch = self.first_unsent_batch;
         self.first_unsent_batch =
             merged.batch_numbers.iter().map(|n| n + 1).fold(self.first_unsent_batch, u64::max);
         let relay = merged.encoded_record.clone();

@@ -149,6 +149,16 @@ impl PartitionQueue {
         };
     }
 
+    /// Whether the destination has failed the send twice, or once with a long pause before the
+    /// retry. A lost connection or leader does not count.
+    pub fn has_lasting_failure(&self, options: &QueueOptions) -> bool {
+        match self.consecutive_failures {
+            0 => false,
+            1 => options.retry_first > MAX_QUICK_RETRY_DELAY,
+            _ => true,
+        }
+    }
+
     pub fn reset_backoff(&mut self) {
         self.consecutive_failures = 0;
         self.consecutive_quick_retries = 0;

@@ -449,7 +449,7 @@ fn half_acked() -> (World, [QueueId; 2]) {
     world.sent();
     world.ack(a, 1);
     submit(&mut world, 3);
-    world.queues.drain(Millis(100));
+    world.queues.drain(Millis(10_000));
     (world, [b, c])
 }
 
@@ -466,15 +466,49 @@ fn a_drain_finishes_the_batches_of_which_something_went_out() {
 }
 
 #[test]
-fn a_drain_sends_nothing_again_nothing_behind_a_failure_and_nothing_late() {
+fn a_drain_repeats_a_send_that_met_a_passing_failure() {
+    for failure in [Failure::Lost, Failure::Refused(58), Failure::TimedOut] {
+        let (mut world, [b, c]) = half_acked();
+        world.ack(c, 0);
+        assert_eq!(world.sent(), (c, vec![2]));
+        world.ack(c, 1);
+        world.fail(b, failure);
+        assert_eq!(world.queues.outstanding(), 0);
+        assert!(world.queues.has_batches_to_finish(world.now, &world.destinations));
+        world.now = world.queues.wake_at().unwrap_or(world.now);
+        for id in [1, 2] {
+            assert_eq!(world.sent(), (b, vec![u128::from(id)]));
+            world.ack(b, id);
+        }
+        assert!(!world.queues.has_batches_to_finish(world.now, &world.destinations));
+        assert_eq!((world.queues.complete(), world.queues.is_half_done()), (2, false));
+    }
+}
+
+#[test]
+fn a_drain_sends_nothing_behind_a_lasting_failure_and_nothing_late() {
     let (mut world, [b, c]) = half_acked();
-    world.fail(b, Failure::Lost);
+    world.fail(b, Failure::TimedOut);
+    world.wait(Duration::from_secs(1));
+    assert_eq!(world.sent(), (b, vec![1]));
+    world.fail(b, Failure::TimedOut);
     world.ack(c, 0);
     assert!(world.next().is_none());
+    assert!(!world.queues.has_batches_to_finish(world.now, &world.destinations));
     let (mut world, [b, _]) = half_acked();
     world.ack(b, 0);
-    world.now = Millis(100);
+    world.now = Millis(10_000);
     assert!(world.next().is_none());
+    assert!(!world.queues.has_batches_to_finish(world.now, &world.destinations));
+}
+
+#[test]
+fn a_send_that_was_never_transmitted_begins_no_batch() {
+    let mut world = World::new(settings());
+    world.submit(&[(A, 0, &[1])]);
+    let (queue, _) = world.sent();
+    world.queues.requeue_undelivered(world.now, &mut world.destinations, queue, &[]);
+    assert!(!world.queues.is_half_done());
 }
 
 #[test]

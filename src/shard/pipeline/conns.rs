@@ -605,9 +605,14 @@ impl Conns {
         matches!(self.slot(conn).state, SlotState::Closing { .. })
     }
 
-    /// Closes the read pool's idle slots whose time is over, and dials the slots that are due.
-    /// Returns when either is due next.
-    pub(crate) fn dial_due_slots(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+    /// Closes the read pool's idle slots whose time is over, and dials the slots that are due, if
+    /// their source `may_dial`. Returns when either is due next.
+    pub(crate) fn dial_due_slots(
+        &mut self,
+        now: Millis,
+        may_dial: impl Fn(&SourceKey) -> bool,
+        out: &mut Vec<Output>,
+    ) -> Option<Millis> {
         let mut next: Option<Millis> = None;
         let mut wake_at = |at: Millis| next = Some(next.map_or(at, |next| next.min(at)));
         for index in 0..self.slots.len() {
@@ -619,7 +624,10 @@ impl Conns {
             }
             let slot = &mut self.slots[index];
             let SlotState::Down { dial_at } = slot.state else { continue };
-            if !slot.should_stay_open() || self.sources_without_lease.contains(&slot.source) {
+            if !slot.should_stay_open()
+                || self.sources_without_lease.contains(&slot.source)
+                || !may_dial(&slot.source)
+            {
                 continue;
             }
             if dial_at > now {

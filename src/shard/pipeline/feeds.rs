@@ -255,6 +255,15 @@ impl Feeds {
         self.by_id.values().all(|scheduled| scheduled.feed.is_ended())
     }
 
+    /// Whether a routed feed of this source is finishing its batches before it stops.
+    pub fn is_finishing_batches(&self, source: &SourceKey) -> bool {
+        let mut routed = self.routed.iter().filter_map(|id| self.by_id.get(id));
+        routed.any(|scheduled| match &scheduled.feed {
+            AnyFeed::Routed(feed) => scheduled.source == *source && feed.is_finishing_batches(),
+            AnyFeed::Mirror(_) => false,
+        })
+    }
+
     pub fn has_mirrors(&self) -> bool {
         self.by_id.len() > self.routed.len()
     }

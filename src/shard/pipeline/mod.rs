@@ -157,7 +157,8 @@ impl Pipeline {
         );
         let saves = self.start_due_saves(now, out);
         self.report_if_drained(out);
-        let dials = if self.draining { None } else { self.conns.dial_due_slots(now.mono, out) };
+        let may_dial = |key: &SourceKey| !self.draining || self.feeds.is_finishing_batches(key);
+        let dials = self.conns.dial_due_slots(now.mono, may_dial, out);
         let timer = self.timers.poll_timeout();
         let queue_retry = self.budget.large_poll_queue.wake_at();
         let paced = self.conns.paced_paths.send_due_reports(now.mono, out);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::drain::Drain;
 use super::routes::FailedWrite;
 use super::sender::{self, RequestSender};
 use super::{offsets, tails};
@@ -42,6 +43,7 @@ pub(super) struct FeedDelivery {
     /// When and why `exactly_once` last could not rule out that messages were repeated.
     possible_repeats_note: Option<(Millis, String)>,
     has_logged_numeric_names: bool,
+    drain: Option<Drain>,
 }
 
 impl FeedDelivery {
@@ -68,6 +70,7 @@ impl FeedDelivery {
             awaited_save_generation: None,
             possible_repeats_note: None,
             has_logged_numeric_names: false,
+            drain: None,
         }
     }
 
@@ -197,6 +200,31 @@ impl FeedDelivery {
         self.perform_exactly_once_requests(ctx);
     }
 
+    /// Begins an orderly stop that must end at `until`. Only the first call has an effect.
+    pub fn begin_drain(&mut self, now: Millis, until: Millis) {
+        let drain = self.drain.get_or_insert(Drain::new(now, until));
+        self.producer.drain(drain.send_until);
+    }
+
+    /// The time until which an orderly stop waits for its unfinished batches, although no request
+    /// may be outstanding. It is `None` if no batch is left, or if waiting cannot help.
+    pub fn drain_waits_until(&self, ctx: &Ctx<'_>) -> Option<Millis> {
+        let now = ctx.now.mono;
+        let drain = self.drain?;
+        let is_down = self.cluster_connection_error().is_some_and(ConnFailure::is_dial_failure);
+        if is_down || ctx.commit_lane.failing() || !self.producer.has_batches_to_finish(now) {
+            return None;
+        }
+        let down_since = self.destination_down_since();
+        // Pacing and saves are waits of the daemon's own, which say nothing about the destination.
+        let is_held_here = self.sender.waits_for_pacing || self.awaited_save_generation.is_some();
+        let until = match is_held_here && down_since.is_none() {
+            true => drain.send_until,
+            false => drain.waits_until(down_since),
+        };
+        (now < until).then_some(until)
+    }
+
     /// Performs what `exactly_once` asks for: saves its offsets, counts the messages that it found
     /// already delivered, and reports possible repeats.
     fn perform_exactly_once_requests(&mut self, ctx: &mut Ctx<'_>) {
@@ -230,6 +258,9 @@ impl FeedDelivery {
     ) {
         if let Some(text) = self.sender.handle_reply(ctx, conn, token, &reply) {
             self.log(ctx, false, text);
+        }
+        if let (Some(drain), Ok(_)) = (&mut self.drain, &reply) {
+            drain.served_at = ctx.now.mono;
         }
         if sender::counts_as_feed_error(&self.producer, token, &reply) {
             self.barrier.record_failure();

@@ -11,6 +11,7 @@
 //! In a cluster of several nodes, [`routes`] keeps the node that each request goes to.
 
 mod delivery;
+mod drain;
 mod health;
 mod memory;
 mod offsets;
@@ -95,7 +96,7 @@ enum RoutedStage {
     },
     Running,
     Paused,
-    /// The daemon is stopping. The feed waits for the sends in flight, at most until `until`.
+    /// The daemon is stopping. The feed finishes its partly sent batches, at most until `until`.
     Draining {
         until: Millis,
     },
@@ -203,6 +204,13 @@ impl RoutedFeed {
     /// Whether the feed has finished, after an orderly stop or an error.
     pub fn is_ended(&self) -> bool {
         self.stage == RoutedStage::Ended
+    }
+
+    /// Whether the feed still needs connections while the daemon stops, to finish partly sent
+    /// batches.
+    pub fn is_finishing_batches(&self) -> bool {
+        matches!(self.stage, RoutedStage::Draining { .. } | RoutedStage::Failing { .. })
+            && self.runner.delivery.producer.is_half_done()
     }
 
     /// Whether an error or an orderly stop has ended the polling of the source. Only an operator
@@ -575,16 +583,17 @@ impl RoutedFeed {
         self.enter_stage(RoutedStage::Paused);
     }
 
-    /// Finishes the partly sent batches during a drain. Sends start only in the first half of the
-    /// remaining time, which leaves the second half for their acks and the last save. Returns
-    /// whether a reply is outstanding, or such a batch waits for a save.
+    /// Finishes the partly sent batches during a drain, unless the source is paused. Returns
+    /// whether a reply is outstanding, or such a batch can still be finished.
     fn send_while_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
         let now = ctx.now.mono;
-        let send_until = if ctx.paused { now } else { now + until.since(now) / 2 };
-        self.runner.delivery.producer.drain(send_until);
+        self.runner.delivery.begin_drain(now, if ctx.paused { now } else { until });
         self.send_due_requests(ctx);
+        let waits_until = self.runner.delivery.drain_waits_until(ctx);
+        ctx.request_turn_at(waits_until);
         let producer = &self.runner.delivery.producer;
-        producer.outstanding() > 0 || self.runner.sends_await_save(ctx) && producer.is_half_done()
+        let awaits_save = self.runner.sends_await_save(ctx) && producer.is_half_done();
+        waits_until.is_some() || producer.outstanding() > 0 || awaits_save
     }
 
     fn finish_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) {

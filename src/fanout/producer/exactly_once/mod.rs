@@ -255,7 +255,11 @@ impl ExactlyOnce {
         self.release(cx);
         match self.poll_send(cx) {
             Some(send) => Some(ProducerRequest::from_send(send, cx.destinations)),
-            None if cx.queues.is_draining() => None,
+            None if cx.queues.is_draining()
+                && !cx.queues.has_batches_to_finish(cx.now, cx.destinations) =>
+            {
+                None
+            }
             None => self.poll_read(cx, tokens),
         }
     }

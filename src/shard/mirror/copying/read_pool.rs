@@ -253,7 +253,7 @@ mod tests {
                 Millis(10_000),
             );
         }
-        conns.dial_due_slots(Millis(0), &mut Vec::new());
+        conns.dial_due_slots(Millis(0), |_| true, &mut Vec::new());
         let address = cluster.addresses[0].as_str();
         conns.up(ConnId(2), Place { address: address.into(), peer: address.into() });
 
