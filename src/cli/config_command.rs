@@ -82,10 +82,13 @@ fn sizing_comment(plan: &Config) -> String {
     Sizing::plan(plan, &files).map(|sizing| format!("# {sizing}\n")).unwrap_or_default()
 }
 
-/// Sets a random admin token, in place of the first one that is commented out.
-fn with_token(starter: &str) -> Result<String, String> {
-    let token = config::new_admin_token()?;
-    Ok(starter.replacen("# token = ", &format!("token = \"{token}\"  # or "), 1))
+/// Sets a random admin token, in place of the first one that is commented out. A webhook source
+/// gets a token of its own, because its senders must not be able to command the daemon.
+fn with_tokens(starter: &str) -> Result<String, String> {
+    let admin = config::new_admin_token()?;
+    let senders = config::new_admin_token()?;
+    let text = starter.replacen("# token = ", &format!("token = \"{admin}\"  # or "), 1);
+    Ok(text.replacen("\ntoken = \"<generated>\"", &format!("\ntoken = \"{senders}\""), 1))
 }
 
 /// Returns the text for standard output.
@@ -93,7 +96,7 @@ fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
     let kind = describe::kind_called(kind).unwrap_or(kind);
     let starter = |state_dir: &str| {
         let text = describe::starter(&kind.to_ascii_lowercase(), state_dir);
-        with_token(&text.ok_or_else(|| format!("{kind:?} is not a kind of source"))?)
+        with_tokens(&text.ok_or_else(|| format!("{kind:?} is not a kind of source"))?)
     };
     if output == Path::new("-") {
         // Nothing is created, so the file names a directory that always exists.

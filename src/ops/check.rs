@@ -397,10 +397,9 @@ fn admin_exposure(config: &Config) -> Option<Finding> {
 }
 
 fn exposure(plan: &HttpPlan) -> Option<Finding> {
-    let (key, seen) = match (&plan.token, &plan.signature) {
+    let (key, seen) = match &plan.token {
         _ if plan.listener.address.is_loopback() || plan.path.is_none() => return None,
-        (None, None) => ("allow_unauthenticated", "anyone who reaches the port can send messages"),
-        (Some(_), _) if plan.listener.tls.is_none() => {
+        Some(_) if plan.listener.tls.is_none() => {
             ("token", "without tls, the token crosses the network in clear text")
         }
         _ => return None,

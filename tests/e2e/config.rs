@@ -96,6 +96,19 @@ fn init_writes_a_private_file_and_replaces_nothing() {
 }
 
 #[test]
+fn init_gives_a_webhook_a_new_token_that_is_not_the_admins() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, second] = [(); 2].map(|()| {
+        let file = as_json(&output(dir.path(), "config init --kind http --output -"));
+        let token = file["sources"]["hooks"]["token"].as_str().expect("a token").to_owned();
+        assert_eq!(token.len(), 32);
+        assert_ne!(file["admin"]["token"].as_str(), Some(token.as_str()));
+        token
+    });
+    assert_ne!(first, second);
+}
+
+#[test]
 fn init_sets_a_new_admin_token_and_commands_find_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();

@@ -91,6 +91,7 @@ kind = "http"
 to = "west"
 listen = "$WEBHOOKS"
 path = "/events"
+allow_unauthenticated = true
 
 [sources.hooks.transforms.route]
 topic_field = "type"

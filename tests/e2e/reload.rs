@@ -113,7 +113,8 @@ fn routed(key: &str, kind: &str, keys: &str) -> String {
 }
 
 fn webhook(key: &str, address: SocketAddr, path: &str) -> String {
-    routed(key, "http", &format!("listen = \"{address}\"\npath = {path:?}"))
+    let keys = format!("listen = \"{address}\"\npath = {path:?}\nallow_unauthenticated = true");
+    routed(key, "http", &keys)
 }
 
 #[track_caller]

@@ -60,6 +60,7 @@ impl Senders {
         let config = format!(
             "[sources.{KEY}]\nkind = \"http\"\nto = \"west\"\nlisten = \"127.0.0.1:8100\"\n\
              path = \"/events\"\nretry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\n\
+             allow_unauthenticated = true\n\
              routing.topic_defaults.partitions_count = {partitions}\n\
              routing.admission.on_missing_destination = \"error\"\n\
              [sources.{KEY}.transforms.route]\ntopic_field = \"type\"\n\

@@ -367,6 +367,13 @@ fn a_webhook_keeps_its_path_and_its_endpoints_and_its_body() {
 }
 
 #[test]
+fn a_webhook_on_loopback_without_a_token_keeps_running() {
+    let setup = with(&plugin("http", "listen_addr = \"127.0.0.1:82\"\ntopic_path = \"t\""));
+    assert_source(&setup, "path = \"/topics/t\"\nallow_unauthenticated = true");
+    assert!(warnings(&setup).contains("anyone who reaches"));
+}
+
+#[test]
 fn the_table_tidegate_adds_native_keys() {
     let native = "[tidegate]\ndaemon.shards = 1\nsources.x.max_in_flight_batches = 2\n\
                   sources.good.auto_create = false";

@@ -58,7 +58,7 @@ pub(crate) struct HttpPlan {
     pub ack_timeout: Duration,
     /// Each request header, with the key of its user header: the name as it is configured.
     pub forward_headers: Vec<(HeaderName, String)>,
-    /// The header with the sender's delivery id.
+    /// The header with the sender's delivery id. `None`: the signature scheme may imply an id.
     pub id_header: Option<HeaderName>,
     /// The request headers that the transforms read.
     pub routing_headers: Vec<HeaderName>,
@@ -77,7 +77,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let listener = listener::read(section);
     let iggy_api = section.boolean_or("iggy_api", false);
     let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));
-    check_authentication(section, listener.as_ref().filter(|_| has_path));
+    check_authentication(section, has_path);
     for key in GUARDS.into_iter().filter(|key| !has_path && section.has(key)) {
         let advice = "set path, or give each endpoint its auth_type and auth_secret";
         section.warn(key, words("it guards only path, which is not set", "a path", advice));
@@ -166,21 +166,25 @@ fn read_routing_headers(
     named.filter_map(name).chain(of_rules).chain([CONTENT_TYPE]).collect()
 }
 
-/// Refuses a path that other machines can write to without a token or a signature.
-fn check_authentication(section: &Section<'_>, listener: Option<&ListenerPlan>) {
+/// Refuses a path that accepts requests without a secret. A loopback address is no exception,
+/// because a reverse proxy or a browser on this machine forwards the requests of strangers to it.
+fn check_authentication(section: &Section<'_>, has_path: bool) {
     let is_allowed = section.boolean_or("allow_unauthenticated", false);
-    if is_allowed || GUARDS.iter().any(|key| section.has(key)) {
+    if !has_path || is_allowed || GUARDS.iter().any(|key| section.has(key)) {
         return;
     }
-    if let Some(listener) = listener.filter(|listener| !listener.address.is_loopback()) {
-        let said = words(
-            format!("\"{}\" is reachable from other machines", listener.address),
-            "a token or a signature on every address but loopback",
-            "set token, signature or basic_auth, listen on 127.0.0.1, or set \
-             allow_unauthenticated = true",
-        );
-        section.fail("listen", said);
-    }
+    let said = words(
+        "without a secret anyone can post messages, even to a loopback address through a proxy or \
+         a browser",
+        "token, signature or basic_auth",
+        format!(
+            "set token to the output of `openssl rand -hex 32` and give it to the senders, or set \
+             signature if they sign their requests; or accept the risk with \
+             allow_unauthenticated = true in [{}]",
+            section.path()
+        ),
+    );
+    section.fail("token", said);
 }
 
 fn read_instance_name(section: &Section<'_>, source: &str) -> Option<String> {

@@ -118,7 +118,8 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
     for selector in ["topic_field = 'kind'", "topic_header = 'X-Kind'"] {
         let text = format!(
             "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n[sources.x]\n\
-             kind = 'http'\nto = 'w'\nlisten = '127.0.0.1:1'\n[sources.x.transforms.split]\n\
+             kind = 'http'\nto = 'w'\nlisten = '127.0.0.1:1'\ntoken = 't'\n\
+             [sources.x.transforms.split]\n\
              [sources.x.transforms.route]\n{selector}\ndefault_stream = 's'\n\
              default_topic = 'rest'\nmapping.login = 'logins'\n\
              [sources.x.transforms.delete_fields]\npaths = ['email']"

@@ -144,7 +144,9 @@ fn configuration(rng: &mut Rng, has_tables: bool) -> (String, Arc<DeliveryPlan>)
         }
         rng.shuffle(&mut transforms);
         text += &(transforms.concat() + &admission(rng));
-        if let Ok(mut config) = Config::parse(&text, "t.toml", &SystemSecrets) {
+        // The text is part of the hashed transcript, so the webhook's token is only in this copy.
+        let with_token = text.replace("kind = 'http'\n", "kind = 'http'\ntoken = 't'\n");
+        if let Ok(mut config) = Config::parse(&with_token, "t.toml", &SystemSecrets) {
             return (text, config.routed.remove(0).delivery);
         }
     }

@@ -131,7 +131,10 @@ impl WebhookEndpoint {
         let submission = |to: &WebhookEndpoint| {
             // After a reload the source may want other headers.
             let known = first.take().filter(|_| Arc::ptr_eq(&to.plan, &self.plan));
-            let rest = known.map_or_else(|| to.submission(headers, peer), Ok)?;
+            let mut rest = known.map_or_else(|| to.submission(headers, peer), Ok)?;
+            if let (None, Some(verifier)) = (&to.plan.id_header, &self.verifier) {
+                rest.delivery_id = verifier.delivery_id(headers, &body);
+            }
             Ok(Submission { body: body.clone(), ..rest })
         };
         let messages = exchange.submit(submission).await?;

@@ -205,7 +205,7 @@ mod tests {
     fn a_cancel_outlasts_a_full_mailbox_and_follows_only_an_event_that_was_sent() {
         let text = "[daemon]\nstate_dir = \"s\"\n[clusters.w]\naddress = \"w:1\"\ntoken = \"t\"\n\
             [sources.x]\nkind = \"http\"\nto = \"w\"\nlisten = \"127.0.0.1:1\"\nstream = \"s\"\n\
-            topic = \"t\"\nack_timeout = \"20ms\"";
+            topic = \"t\"\nack_timeout = \"20ms\"\ntoken = \"t\"";
         let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
         let plan = config.routed[0].http().unwrap();
         let (shard, inbox, _signal) = mailbox(1).unwrap();

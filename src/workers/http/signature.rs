@@ -8,7 +8,8 @@
 //! | Svix | the same, each with `svix-` | `ID.TIME.body` |
 //! | Slack | `X-Slack-Request-Timestamp`, `X-Slack-Signature: v0=HEX` | `v0:TIME:body` |
 //!
-//! The headers are checked first, so that an unsigned or expired request buffers no body.
+//! The headers are checked first, so that an unsigned or expired request buffers no body. The
+//! scheme also tells where the sender puts the id that it repeats in a retry.
 
 use std::time::Duration;
 
@@ -16,7 +17,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use hyper::HeaderMap;
 use ring::hmac;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use subtle::{Choice, ConstantTimeEq};
+use twox_hash::XxHash3_128;
 
 use super::reply::Rejection;
 use crate::config::http::signature::{GITHUB_PREFIX, Scheme, SignatureEncoding, SignaturePlan};
@@ -26,6 +30,18 @@ type Tag = Vec<u8>;
 
 const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
 const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
+const GITHUB_DELIVERY: &str = "x-github-delivery";
+
+/// A retry of a Stripe event can differ in other fields, such as `pending_webhooks`.
+#[derive(Deserialize)]
+struct StripeEvent {
+    id: String,
+}
+
+#[derive(Deserialize)]
+struct SlackEvent {
+    event_id: String,
+}
 
 /// The scheme and the key of one source.
 pub(super) struct SignatureVerifier {
@@ -88,9 +104,7 @@ impl SignatureVerifier {
                 (name, tags.collect())
             }
             Scheme::StandardWebhooks { replay_window } => {
-                let is_svix = !headers.contains_key(STANDARD_HEADERS[2])
-                    && headers.contains_key(SVIX_HEADERS[2]);
-                let [id, time, name] = if is_svix { SVIX_HEADERS } else { STANDARD_HEADERS };
+                let [id, time, name] = standard_header_names(headers);
                 let id = text(headers, id)?;
                 let time = text(headers, time)?;
                 check_timestamp(time, *replay_window, now)?;
@@ -115,6 +129,32 @@ impl SignatureVerifier {
         }
         Ok(SignatureClaim { hmac, tags })
     }
+
+    /// The sender's id for a verified request, which stays the same in a retry. `payload` is the
+    /// decompressed body. A request without an id gets `None`, and is not identified by its body,
+    /// because two different events can have the same body.
+    pub fn delivery_id(&self, headers: &HeaderMap, payload: &[u8]) -> Option<Vec<u8>> {
+        let header = |name: &str| {
+            let value = headers.get(name).filter(|value| !value.is_empty());
+            value.map(|value| value.as_bytes().to_vec())
+        };
+        let id = match self.scheme {
+            // The signature does not cover GitHub's header. The payload is therefore part of the
+            // id, so that a wrong header cannot give one event the id of another.
+            Scheme::Body { .. } | Scheme::BodySha1 { .. } => {
+                let mut id = header(GITHUB_DELIVERY)?;
+                id.extend(XxHash3_128::oneshot(payload).to_le_bytes());
+                id
+            }
+            Scheme::StandardWebhooks { .. } => {
+                let [id, _, _] = standard_header_names(headers);
+                header(id)?
+            }
+            Scheme::Stripe { .. } => json_object::<StripeEvent>(payload)?.id.into_bytes(),
+            Scheme::Slack { .. } => json_object::<SlackEvent>(payload)?.event_id.into_bytes(),
+        };
+        (!id.is_empty()).then_some(id)
+    }
 }
 
 impl SignatureClaim {
@@ -128,6 +168,21 @@ impl SignatureClaim {
         }
         Err(Rejection::Signature("the signature does not match the body".to_owned()))
     }
+}
+
+/// The names under which a request of Standard Webhooks has its id, its time and its signature.
+fn standard_header_names(headers: &HeaderMap) -> [&'static str; 3] {
+    let is_svix =
+        !headers.contains_key(STANDARD_HEADERS[2]) && headers.contains_key(SVIX_HEADERS[2]);
+    if is_svix { SVIX_HEADERS } else { STANDARD_HEADERS }
+}
+
+/// Parses a payload that is one JSON object. Serde alone would also fill the fields from an array.
+fn json_object<T: DeserializeOwned>(payload: &[u8]) -> Option<T> {
+    if !payload.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    serde_json::from_slice(payload).ok()
 }
 
 fn text<'h>(headers: &'h HeaderMap, name: &str) -> Result<&'h str, Rejection> {
@@ -287,6 +342,57 @@ mod tests {
         assert!(!slack("1700000001", tag, "a=1", 0));
         assert!(!slack("1700000000", tag, "a=2", 0));
         assert!(!slack("1700000000", &tag[3..], "a=1", 0));
+    }
+
+    fn id_of(scheme: &Scheme, headers: &[(&'static str, &str)], body: &str) -> Option<Vec<u8>> {
+        let mut map = HeaderMap::new();
+        for &(name, value) in headers {
+            map.insert(name, value.parse().expect("a header value"));
+        }
+        let plan = SignaturePlan { scheme: scheme.clone(), key: "s".into() };
+        SignatureVerifier::new(&plan).delivery_id(&map, body.as_bytes())
+    }
+
+    #[test]
+    fn a_github_delivery_is_identified_by_its_header_and_its_body() {
+        let header = HeaderName::from_static("x-hub-signature-256");
+        let scheme = Scheme::Body { header, prefix: None, encoding: SignatureEncoding::Hex };
+        let id = |delivery: &str, body: &str| id_of(&scheme, &[(GITHUB_DELIVERY, delivery)], body);
+        assert_eq!(id("1", "a").unwrap(), id("1", "a").unwrap());
+        assert_ne!(id("1", "a"), id("2", "a"));
+        assert_ne!(id("1", "a"), id("1", "b"));
+        assert_eq!((id("", "a"), id_of(&scheme, &[], "a")), (None, None));
+    }
+
+    #[test]
+    fn a_standard_webhook_is_identified_by_the_id_that_is_signed() {
+        let scheme = Scheme::StandardWebhooks { replay_window: WINDOW };
+        let id = |signature: &'static str| {
+            id_of(&scheme, &[("webhook-id", "w"), ("svix-id", "s"), (signature, "v1,")], "a")
+        };
+        assert_eq!(id("webhook-signature").unwrap(), b"w");
+        assert_eq!(id("svix-signature").unwrap(), b"s");
+        assert_eq!(id_of(&scheme, &[("webhook-id", "")], "a"), None);
+    }
+
+    #[test]
+    fn stripe_and_slack_events_are_identified_only_by_their_own_id() {
+        let stripe = Scheme::Stripe { replay_window: WINDOW };
+        let slack = Scheme::Slack { replay_window: WINDOW };
+        for (scheme, field) in [(stripe, "id"), (slack, "event_id")] {
+            let id = |body: &str| id_of(&scheme, &[], &body.replace("KEY", field));
+            assert_eq!(id(r#" {"data":{"KEY":"inner"},"KEY":"e1"}"#).unwrap(), b"e1");
+            for body in [
+                r#"{"data":{"KEY":"inner"}}"#,
+                r#"{"KEY":""}"#,
+                r#"{"KEY":null}"#,
+                r#"["e1"]"#,
+                "{\"KEY\":\"e1\"}\n{\"KEY\":\"e2\"}",
+                "KEY=e1",
+            ] {
+                assert_eq!(id(body), None, "{body}");
+            }
+        }
     }
 
     #[test]

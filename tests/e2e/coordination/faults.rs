@@ -48,7 +48,7 @@ fn a_mirror_pauses_without_etcd_and_stays_exact_while_webhooks_go_on() {
     for member in ALL {
         let hooks = format!(
             "[sources.hooks]\nkind = \"http\"\nto = \"down\"\nlisten = \"{}\"\n\
-             path = \"/events\"\nstream = {:?}\ntopic = \"hooks\"\n",
+             path = \"/events\"\nallow_unauthenticated = true\nstream = {:?}\ntopic = \"hooks\"\n",
             ports[member].address(),
             rig.topic.stream,
         );

@@ -55,7 +55,7 @@ impl Rig {
             text += &format!(
                 "[sources.{name}]\nkind = \"http\"\nto = \"west\"\nlisten = \"{}\"\n\
                  path = {path:?}\nretry_interval = \"20ms\"\nmax_retry_interval = \"100ms\"\n\
-                 {keys}\n",
+                 allow_unauthenticated = true\n{keys}\n",
                 self.port.address(),
             );
         }

@@ -1,5 +1,6 @@
 //! What a request must look like, and what becomes of it.
 
+use std::collections::BTreeSet;
 use std::io::BufReader;
 use std::net::{Shutdown, TcpListener};
 use std::sync::Arc;
@@ -208,6 +209,22 @@ fn headers_are_forwarded_and_a_delivery_id_survives_a_restart() {
         [&text, &vec![], &bytes]
     );
     assert!(first.id == again.id && first.id != other.id && first.id != raw.id);
+}
+
+#[test]
+fn a_signed_retry_keeps_its_ids_and_other_messages_get_their_own() {
+    let signature = "signature = { scheme = \"github\", secret = \"key\" }";
+    let rig = Rig::new(&format!("{BOUND}{signature}\n[sources.hooks.transforms.split]"));
+    let _daemon = rig.start();
+    let body = "[{},{}]\n[{},{}]";
+    let tag = hex(sign("key", body.as_bytes()));
+    let signed = format!("X-Hub-Signature-256: sha256={tag}\r\nContent-Type: application/jsonl");
+    for delivery in ["1", "1", "2", "", ""] {
+        rig.post(&format!("{signed}\r\nX-GitHub-Delivery: {delivery}\r\n"), body).assert(200, "");
+    }
+    let ids: Vec<u128> = rig.messages("hooks", "all").iter().map(|it| it.id).collect();
+    assert_eq!(ids[..4], ids[4..8]);
+    assert_eq!((ids.len(), BTreeSet::from_iter(&ids).len()), (20, 16));
 }
 
 #[test]

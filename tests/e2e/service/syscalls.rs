@@ -46,7 +46,7 @@ fn works(mut command: Command) -> String {
          [sources.plug]\nkind = \"plugin\"\nabi = \"iggy\"\nto = \"down\"\npath = {library:?}\n\
          stream = {:?}\ntopic = \"events\"\n\
          [sources.hooks]\nkind = \"http\"\nto = \"down\"\nlisten = \"{}\"\npath = \"/in\"\n\
-         stream = {:?}\ntopic = \"events\"\n",
+         allow_unauthenticated = true\nstream = {:?}\ntopic = \"events\"\n",
         Config::between(up, pair.down.address()).topic(&mirrored).text(&home),
         lines.stream,
         plugged.stream,

@@ -1,8 +1,6 @@
 //! Translates the settings of Iggy's `http` source, which accepts webhooks on a named path and on
 //! secret endpoints.
 
-use std::net::SocketAddr;
-
 use super::{ConnectorInput, Payload, TranslatedSource, numeric_address};
 use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
@@ -15,11 +13,10 @@ pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut Translated
     table.set("kind", "http");
     table.set("iggy_api", true);
     let listen = config.require("listen_addr", ConnectorInput::text).map(numeric_address);
-    let address = listen.as_ref().and_then(|it| it.text()?.parse::<SocketAddr>().ok());
     table.put("listen", listen);
     let token = config.text("auth_bearer_token");
     if let Some(name) = config.text("topic_path") {
-        if token.is_none() && !address.is_some_and(|it| it.ip().is_loopback()) {
+        if token.is_none() {
             let seen = "anyone who reaches the address can send to this path";
             config.findings.warn(&name.place, words(seen, "a token", "set auth_bearer_token"));
             table.set("allow_unauthenticated", true);

@@ -4,7 +4,7 @@ use super::signature::Scheme;
 use super::*;
 use crate::config::{Config, Document, SystemSecrets};
 
-const LOCAL: &str = "listen = \"127.0.0.1:8100\"";
+const LOCAL: &str = "listen = \"127.0.0.1:8100\"\nallow_unauthenticated = true";
 
 fn text(sources: &[&str]) -> String {
     let mut text = "[daemon]\nstate_dir = \"/s\"\n[admin]\nlisten = \"127.0.0.1:8099\"\n\
@@ -39,20 +39,28 @@ fn the_defaults_are_the_documented_ones() {
 }
 
 #[test]
-fn off_loopback_a_source_needs_a_token_a_signature_or_the_explicit_permission() {
-    for host in ["0.0.0.0", "[::]", "192.0.2.1", "hooks.example", "localhost.example"] {
+fn a_source_needs_a_secret_or_the_explicit_permission_on_every_address() {
+    for host in ["127.0.0.1", "[::1]", "localhost", "0.0.0.0", "[::]", "192.0.2.1", "h.example"] {
         let listen = format!("listen = \"{host}:8100\"\n");
-        assert_refused(&[&listen], "allow_unauthenticated");
-        assert_refused(&[&format!("{listen}allow_unauthenticated = false")], "other machines");
+        assert_refused(&[&listen], "allow_unauthenticated = true in [sources.s0]");
+        assert_refused(&[&format!("{listen}allow_unauthenticated = false")], "anyone can post");
         assert_refused(&[&format!("{listen}tokn = \"hunter2\"")], "did you mean \"token\"");
         let signature = "signature = { scheme = \"github\", secret = \"s\" }";
-        for keys in ["token = \"t\"", signature, "allow_unauthenticated = true"] {
+        let basic = "basic_auth = { username = \"u\", password = \"p\" }";
+        for keys in ["token = \"t\"", signature, basic, "allow_unauthenticated = true"] {
             parse(&[&format!("{listen}{keys}")]).unwrap();
         }
     }
-    for host in ["127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "LocalHost"] {
-        parse(&[&format!("listen = \"{host}:8100\"")]).unwrap();
-    }
+}
+
+#[test]
+fn a_name_other_than_localhost_is_not_loopback() {
+    let is_loopback = |host: &str| {
+        let keys = format!("listen = \"{host}:8100\"\ntoken = \"t\"");
+        parse(&[&keys]).unwrap().listener.address.is_loopback()
+    };
+    assert!(["127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "LocalHost"].into_iter().all(is_loopback));
+    assert!(!["0.0.0.0", "[::]", "192.0.2.1", "localhost.example"].into_iter().any(is_loopback));
 }
 
 #[test]
@@ -129,8 +137,9 @@ fn a_standard_webhooks_secret_is_decoded_and_hidden() {
 fn sources_share_a_listener_only_with_other_paths_and_the_same_settings() {
     let other = format!("{LOCAL}\npath = \"/other\"\n");
     parse(&[LOCAL, &format!("{other}max_body_bytes = \"1KiB\"\ntoken = \"t\"")]).unwrap();
-    parse(&[LOCAL, "listen = \"127.0.0.2:8100\"", "listen = \"[::1]:8100\""]).unwrap();
-    assert_refused(&[LOCAL, "listen = \"localhost:8100\""], "has the same path");
+    let at = |host: &str| LOCAL.replace("127.0.0.1", host);
+    parse(&[LOCAL, &at("127.0.0.2"), &at("[::1]")]).unwrap();
+    assert_refused(&[LOCAL, &at("localhost")], "has the same path");
     assert_refused(&[LOCAL, &format!("{other}max_connections = 5")], "another max_connections");
     let tls = "tls = { cert_file = \"/c\", key_file = \"/k\" }";
     assert_refused(&[LOCAL, &format!("{other}{tls}")], "another tls");
