@@ -13,11 +13,14 @@ const KEY: &str = "accept_risks";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
     // (variants)
+    /// A captured row has text that is not UTF-8, whose invalid bytes would become U+FFFD.
+    InvalidText,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
 const CODES: &[(&str, Risk)] = &[
     // (codes)
+    ("invalid_text", Risk::InvalidText),
 ];
 
 impl Risk {

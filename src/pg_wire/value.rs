@@ -112,6 +112,19 @@ impl Form {
     pub(crate) fn is_opaque(self) -> bool {
         self.codec == Codec::Opaque
     }
+
+    /// Whether the value has text that is not UTF-8, and so cannot be written as JSON unchanged.
+    pub(crate) fn has_invalid_text(self, value: Column<'_>) -> bool {
+        let is_text = |kind: Codec| matches!(kind, Codec::Text | Codec::Json | Codec::Jsonb);
+        match (value, self.codec) {
+            (Column::Text(text), _) => !string::is_utf8(text),
+            (Column::Binary(bytes), Codec::Array(element)) => {
+                is_text(codec(element)) && !array::elements(bytes).all(string::is_utf8)
+            }
+            (Column::Binary(bytes), kind) => is_text(kind) && !string::is_utf8(bytes),
+            (Column::Null | Column::Unchanged, _) => false,
+        }
+    }
 }
 
 /// Appends the JSON of a value in the server's text form. An error leaves `out` as it was.

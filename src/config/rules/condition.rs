@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::RuleValue;
+use crate::config::number::ComparedNumber;
 use crate::config::{JsonType, TextPattern, ValuePattern};
 
 /// A longer text is neither a number nor equal to a value of the configuration, and is not parsed.
@@ -78,7 +79,7 @@ impl ValuePattern {
     pub(crate) fn holds(&self, kind: ValueKind, text: &[u8]) -> bool {
         let may_be = |wanted| kind == ValueKind::Text || kind == ValueKind::Json(wanted);
         let text_as = |wanted| may_be(wanted).then(|| str::from_utf8(text).ok()).flatten();
-        let number = || text_as(JsonType::Number)?.parse::<f64>().ok();
+        let number = || ComparedNumber::parse(text_as(JsonType::Number)?);
         match self {
             ValuePattern::Text(test) => {
                 text_as(JsonType::String).is_some_and(|it| test.matches(it))

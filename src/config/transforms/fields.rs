@@ -3,9 +3,11 @@
 
 use regex::Regex;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::{Transform, json, path, read_all};
 use crate::config::describe::keys;
+use crate::config::number::ComparedNumber;
 use crate::config::reader::{Section, list, short, words};
 use crate::config::wording::dotted;
 
@@ -142,10 +144,10 @@ pub(crate) enum ValuePattern {
     Text(TextPattern),
     /// A value other than a string.
     Equals(Value),
-    GreaterThan(f64),
-    LessThan(f64),
+    GreaterThan(ComparedNumber),
+    LessThan(ComparedNumber),
     /// Both ends are included.
-    Between(f64, f64),
+    Between(ComparedNumber, ComparedNumber),
     Is(JsonType),
     IsNotNull,
 }
@@ -407,12 +409,15 @@ pub(in crate::config) fn read_value_form(entry: &Section<'_>, key: &str) -> Opti
             });
             (pattern.ok(), "a value whose numbers fit a 64-bit float")
         }
-        "greater_than" => (json.parse().ok().map(ValuePattern::GreaterThan), "a number"),
-        "less_than" => (json.parse().ok().map(ValuePattern::LessThan), "a number"),
+        "greater_than" => (ComparedNumber::parse(&json).map(ValuePattern::GreaterThan), "a number"),
+        "less_than" => (ComparedNumber::parse(&json).map(ValuePattern::LessThan), "a number"),
         _ => {
-            let ends = serde_json::from_str::<[f64; 2]>(&json).ok();
-            let ends = ends.filter(|[low, high]| low <= high);
-            let pattern = ends.map(|[low, high]| ValuePattern::Between(low, high));
+            let ends = serde_json::from_str::<[&RawValue; 2]>(&json).ok();
+            let ends = ends.and_then(|[low, high]| {
+                ComparedNumber::parse(low.get()).zip(ComparedNumber::parse(high.get()))
+            });
+            let ends = ends.filter(|(low, high)| low <= high);
+            let pattern = ends.map(|(low, high)| ValuePattern::Between(low, high));
             (pattern, "[low, high], two numbers with low <= high")
         }
     };

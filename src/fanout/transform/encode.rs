@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::scan::ScanError;
-use crate::config::{AvroType, PayloadEncoding};
+use crate::config::{AvroType, PayloadEncoding, lossless_float};
 use crate::iggy_wire::frame::MAX_REQUEST;
 
 const STRING_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.StringValue";
@@ -108,7 +108,7 @@ fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Rewrites well-formed JSON as Iggy's connectors do: without white space, with the fewest escapes,
-/// and with the shortest digits of each float. A number that they could not parse stays as it is.
+/// and with the shortest digits of each float. A number that a float would round stays as it is.
 fn compact_json(json: &str) -> Result<String, ScanError> {
     let mut out = String::with_capacity(json.len());
     let mut rest = json;
@@ -124,8 +124,7 @@ fn compact_json(json: &str) -> Result<String, ScanError> {
             b'-' | b'0'..=b'9' => {
                 len = rest.bytes().take_while(|byte| b"0123456789+-.eE".contains(byte)).count();
                 let number = &rest[..len];
-                let float = number.parse::<f64>().ok().filter(|float| float.is_finite());
-                match float.filter(|_| number.contains(['.', 'e', 'E'])) {
+                match lossless_float(number).filter(|_| number.contains(['.', 'e', 'E'])) {
                     Some(float) => out.push_str(ryu::Buffer::new().format_finite(float)),
                     None => out.push_str(normalize_negative_zero(number)),
                 }

@@ -7,6 +7,7 @@
 //! iggy    as record, with the names and values of Iggy's own source
 //! column  the value of one column
 //! headers lsn: string, xid: uint64, commit_ts: uint64 (µs), table: string, op: string I U D T
+//!         tidegate_unchanged_<column>: string true, for each value that an UPDATE lacks
 //! ```
 //! The order of the fields must never change. A column whose value is not known is left out, and
 //! never written as null. That applies to an unchanged TOAST value, which is named in `unchanged`,
@@ -22,15 +23,15 @@ mod tests;
 
 use std::borrow::Cow;
 
-use self::column::min_column_payload_len;
 pub(crate) use self::column::write_decoded_bytea;
+use self::column::{is_json_format, min_column_payload_len};
 pub(crate) use self::debezium::DebeziumEventWriter;
 pub(crate) use self::iggy::IggyConnectorFormat;
 use super::relation::RelationColumn;
 use super::row::{Op, Row, TxHead};
 use crate::config::EnvelopePlan;
 use crate::iggy_wire::assemble::LeftOut;
-use crate::iggy_wire::build::encode_typed;
+use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
@@ -63,6 +64,9 @@ pub struct Envelope {
     json_value_options: ValueOptions,
     shared_row_parts: SharedRowParts,
     payload_writer: PayloadWriter,
+    /// Whether the last payload may lack an unchanged TOAST value. The headers of other rows are
+    /// written without a second pass over their columns.
+    may_lack_unchanged_value: bool,
     iggy_connector_format: Option<IggyConnectorFormat>,
     pub(crate) debezium: Option<Box<DebeziumEventWriter>>,
 }
@@ -201,6 +205,7 @@ impl Envelope {
             json_value_options: values,
             shared_row_parts: SharedRowParts::default(),
             payload_writer: writer,
+            may_lack_unchanged_value: false,
             iggy_connector_format: None,
             debezium: None,
         }
@@ -293,14 +298,49 @@ impl Envelope {
     #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         self.update_shared_parts(row);
-        self.append_cached_headers(out);
+        out.extend_from_slice(&self.shared_row_parts.encoded_headers);
+        if row.op == Op::Update && !matches!(self.options.form, EnvelopePlan::Column { .. }) {
+            write_unchanged_headers(out, row);
+        }
     }
 
     /// Appends the user headers of the row whose payload [`Envelope::render`] has just written.
     /// That call has already cached the row's headers, so they are only copied.
     #[inline(always)]
-    pub(crate) fn append_cached_headers(&self, out: &mut Vec<u8>) {
+    pub(crate) fn append_cached_headers(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         out.extend_from_slice(&self.shared_row_parts.encoded_headers);
+        if self.may_lack_unchanged_value {
+            write_unchanged_headers(out, row);
+        }
+    }
+
+    /// The first column whose text is not UTF-8 and would be written as JSON, which cannot hold it.
+    /// With `writes_key`, the row's key is written as JSON too, whatever the payload is.
+    pub(crate) fn column_with_invalid_text<'r>(
+        &self,
+        row: &Row<'r, '_>,
+        writes_key: bool,
+    ) -> Option<&'r RelationColumn> {
+        let columns: &'r [RelationColumn] = &row.relation.columns;
+        for tuple in row.new.into_iter().chain(row.old.map(|(_, old)| old)) {
+            for (index, (value, column)) in tuple.iter().zip(columns).enumerate() {
+                if !column.form.has_invalid_text(value) {
+                    continue;
+                }
+                let is_current = row.column(index) == Some(value);
+                let is_in_payload = match &self.options.form {
+                    EnvelopePlan::Record => true,
+                    EnvelopePlan::Flat => is_current,
+                    EnvelopePlan::Column { column: name, format } => {
+                        is_current && column.name == *name && is_json_format(*format)
+                    }
+                };
+                if is_in_payload || writes_key && column.key {
+                    return Some(column);
+                }
+            }
+        }
+        None
     }
 
     /// Rewrites the cached payload prefix and headers ([`SharedRowParts`]) if this row has another
@@ -387,6 +427,7 @@ impl Envelope {
             }
             None => out.extend_from_slice(b",\"old_data\":null"),
         }
+        self.may_lack_unchanged_value = written.omits_unchanged_toast;
         if written.omits_unchanged_toast {
             out.extend_from_slice(b",\"unchanged\":");
             write_unchanged_names(out, row, strip);
@@ -404,6 +445,7 @@ impl Envelope {
         row: &Row<'_, '_>,
         strip: &[usize],
     ) -> u32 {
+        self.may_lack_unchanged_value = row.op == Op::Update;
         let Some(debezium) = &self.debezium else {
             self.write_iggy_payload(out, row, strip);
             return 0;
@@ -434,21 +476,19 @@ impl Envelope {
     }
 
     #[inline(never)]
-    fn write_flat_payload(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
-        match (row.new, row.old) {
-            (Some(new), _) => {
-                self.write_row_as_json_object(out, row, new, RowImage::New, strip)
-                    .malformed_value_count
-            }
+    fn write_flat_payload(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+        let written = match (row.new, row.old) {
+            (Some(new), _) => self.write_row_as_json_object(out, row, new, RowImage::New, strip),
             (None, Some((kind, old))) => {
                 self.write_row_as_json_object(out, row, old, RowImage::Old(kind), strip)
-                    .malformed_value_count
             }
             (None, None) => {
                 out.extend_from_slice(b"{}");
-                0
+                WrittenRowSummary::default()
             }
-        }
+        };
+        self.may_lack_unchanged_value = written.omits_unchanged_toast;
+        written.malformed_value_count
     }
 
     #[inline(always)]
@@ -636,6 +676,18 @@ fn write_unchanged_names(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) 
     }
     replace_comma_with_bracket(out, start, b'[');
     out.push(b']');
+}
+
+/// Appends a header for each unchanged TOAST value that the server did not send. Headers outlast
+/// every transform and encoding of the payload, and a list of names might not fit into one.
+#[inline(never)]
+fn write_unchanged_headers(out: &mut Vec<u8>, row: &Row<'_, '_>) {
+    let Some(new) = row.new else { return };
+    for (index, (value, column)) in new.iter().zip(&row.relation.columns).enumerate() {
+        if value == Column::Unchanged && row.unchanged_value(index).is_none() {
+            encode_header(out, &format!("tidegate_unchanged_{}", column.name), "true");
+        }
+    }
 }
 
 /// Opens a JSON object or array that was written from `start` on. Each member is written with a

@@ -80,7 +80,7 @@ fn polled_rows_have_the_payload_of_iggys_source() {
                '{\"2024-01-15 10:30:00+00\",NULL}', '{1,NULL}')";
     let keys = "tables = [\"t\"]\ninclude_metadata = false\nsnake_case_columns = true";
     let row = json!({
-        "id": 1, "user_id": "x", "ok": true, "r": f64::from(0.1_f32), "nan": null, "n": 12.5,
+        "id": 1, "user_id": "x", "ok": true, "r": f64::from(0.1_f32), "nan": "NaN", "n": 12.5,
         "tz": "2024-01-15T10:30:00.120+00:00", "ts": "2024-01-15 10:30:00", "d": "2024-01-15",
         "tt": "10:30:00.123400+02:00", "iv": "-1 year 3 days 04:05:06.500000", "b": "aGk=",
         "j": {"a": [1]}, "times": ["2024-01-15T10:30:00+00:00", null], "ints": [1, null],

@@ -60,7 +60,7 @@ fn limits_and_forms_that_a_role_has_by_default_change_nothing() {
 }
 
 #[test]
-fn a_database_without_an_encoding_sends_what_it_has() {
+fn text_that_is_not_utf8_stops_the_capture_until_its_risk_is_accepted() {
     let mut stage = Stage::new(ORDERS, BOUND);
     stage.pg.sql(
         "create database plain template template0 encoding 'SQL_ASCII' lc_collate 'C' lc_ctype 'C'",
@@ -68,17 +68,22 @@ fn a_database_without_an_encoding_sends_what_it_has() {
     stage.pg.sql_in("plain", &format!("set client_encoding = 'SQL_ASCII'; {ORDERS}"));
     stage.connection = stage.pg.url_of("postgres", None, "plain");
     let mut daemon = stage.streaming();
-    let told = |line: &String| line.contains("encoding") && line.contains("SQL_ASCII");
-    assert!(daemon.lines().iter().any(told), "{}", daemon.last_lines(20));
     stage.pg.sql_in(
         "plain",
-        "set client_encoding = 'SQL_ASCII'; insert into orders values (1, 'plain'), \
-         (2, E'caf\\xe9'), (3, E'caf\\xc3\\xa9')",
+        "set client_encoding = 'SQL_ASCII'; insert into orders values (1, E'caf\\xc3\\xa9')",
     );
+    stage.wait_for(&mut daemon, "orders", 1);
+    stage.pg.sql_in("plain", "insert into orders values (2, E'caf\\xe9'), (3, 'plain')");
+    let source = stage.reason(&mut daemon, "invalid_text").to_string();
+    assert!(source.contains("note") && source.contains("accept_risks"), "{source}");
+    daemon.stop();
+    assert_eq!(row_ids(&stage.got("orders")), [1]);
+    stage.source.insert_str(0, "accept_risks = [\"invalid_text\"]\n");
+    let mut daemon = stage.streaming();
     let got = stage.wait_for(&mut daemon, "orders", 3);
     let notes: Vec<&str> =
         got.iter().map(|got| got.payload["data"]["note"].as_str().expect("text")).collect();
-    assert_eq!(notes, ["plain", "caf\u{fffd}", "café"]);
+    assert_eq!(notes, ["café", "caf\u{fffd}", "plain"]);
     stage.running(&mut daemon, "shop");
     daemon.stop();
 }

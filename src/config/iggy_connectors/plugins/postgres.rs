@@ -2,6 +2,7 @@
 //! `postgres_poll` or a `postgres_cdc` source.
 
 use super::{ConnectorInput, Payload, TranslatedSource, put_retries};
+use crate::config::Risk;
 use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
 use crate::config::sources::postgres_cdc::is_bare;
@@ -56,6 +57,9 @@ fn capture(config: &mut ConnectorInput<'_>, table: &mut TreeItem) -> Payload {
     }
     table.put("slot", config.text_or("replication_slot", "iggy_slot"));
     table.set("decoder", "test_decoding");
+    // A connector's file has no place for the line that accepts a risk.
+    let risks = vec![config.place().item(Risk::InvalidText.code())];
+    table.set("accept_risks", TreeValue::List(risks));
     set_envelope(table);
     let operations = ["INSERT", "UPDATE", "DELETE"].map(|it| config.place().item(it));
     let operations = TreeValue::List(operations.into());

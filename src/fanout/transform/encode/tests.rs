@@ -145,3 +145,9 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn compact_json_rounds_no_number() {
+    let compact = compact_json("[1.50, 1234567890123456789.012]").ok();
+    assert_eq!(compact.as_deref(), Some("[1.5,1234567890123456789.012]"));
+}

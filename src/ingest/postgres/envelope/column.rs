@@ -160,7 +160,7 @@ pub(super) fn min_column_payload_len(
     }
 }
 
-fn is_json_format(format: PayloadFormat) -> bool {
+pub(super) fn is_json_format(format: PayloadFormat) -> bool {
     matches!(format, PayloadFormat::JsonDirect | PayloadFormat::Jsonb)
 }
 

@@ -3,16 +3,18 @@
 //!
 //! That source writes values in two ways. For a captured change it parses the text of
 //! `test_decoding` without knowing the types, which gives numbers, booleans and strings. For a
-//! polled row it converts each value by its type.
+//! polled row it converts each value by its type. Where that source would round a number, or
+//! replace it by null, the number is written as in the other envelopes.
 
 use serde_json::Value;
 
 use super::{Envelope, replace_comma_with_bracket};
+use crate::config::lossless_float;
 use crate::ingest::postgres::relation::RelationColumn;
 use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::{Column, Tuple};
-use crate::pg_wire::value::{json_from_text, json_string};
+use crate::pg_wire::value::{ValueOptions, json_from_text, json_string};
 
 /// The OID of `text[]`.
 const TEXT_ARRAY_OID: u32 = 1009;
@@ -68,6 +70,10 @@ impl Envelope {
                 continue;
             }
             column.put_key(out);
+            let value = match value {
+                Column::Unchanged => row.unchanged_value(index).unwrap_or(value),
+                known => known,
+            };
             let is_put = match (value, &self.iggy_connector_format) {
                 (Column::Text(text), _) if self.writes_numeric_as_string(column) => {
                     write_json_string(out, text)
@@ -103,11 +109,14 @@ impl Envelope {
                 json_from_text(&mut strings, TEXT_ARRAY_OID, text, self.json_value_options).ok();
             parsed
                 .and_then(|()| serde_json::from_slice(&strings).ok())
-                .map(|array| convert_array_elements(array, convert))
+                .and_then(|array| convert_array_elements(array, convert))
         } else {
-            str::from_utf8(text).ok().map(convert)
+            str::from_utf8(text).ok().and_then(convert)
         };
-        value.is_some_and(|value| serde_json::to_writer(out, &value).is_ok())
+        match value {
+            Some(value) => serde_json::to_writer(out, &value).is_ok(),
+            None => json_from_text(out, type_oid, text, ValueOptions::default()).is_ok(),
+        }
     }
 }
 
@@ -123,10 +132,10 @@ fn try_write_captured_value(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bo
         oid::BOOL | oid::INT2 | oid::INT4 | oid::INT8 | oid::OID => false,
         oid::FLOAT4 | oid::FLOAT8 | oid::NUMERIC => {
             let word = str::from_utf8(text).unwrap_or_default();
-            let float = || word.parse().ok().and_then(serde_json::Number::from_f64);
+            let float = || lossless_float(word).and_then(serde_json::Number::from_f64);
             match word.parse::<i64>().ok().map(serde_json::Number::from).or_else(float) {
                 Some(number) => serde_json::to_writer(out, &number).is_ok(),
-                None => write_json_string(out, text),
+                None => false,
             }
         }
         oid::BIT | oid::VARBIT => write_json_string(out, &[b"B'", text, b"'"].concat()),
@@ -134,33 +143,37 @@ fn try_write_captured_value(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bo
     }
 }
 
-type ValueConversion = fn(&str) -> Value;
+/// Returns `None` for a value that the conversion would change.
+type ValueConversion = fn(&str) -> Option<Value>;
 
 /// The conversion for a type whose polled values Iggy's source writes differently from our
-/// envelopes. A number that is not finite becomes null.
+/// envelopes.
 fn polled_value_conversion(type_oid: u32) -> Option<ValueConversion> {
     Some(match type_oid {
-        oid::FLOAT4 => {
-            |text| text.parse::<f32>().map_or(Value::Null, |float| f64::from(float).into())
-        }
-        oid::FLOAT8 | oid::NUMERIC => |text| text.parse::<f64>().map_or(Value::Null, Value::from),
-        oid::TIME | oid::TIMESTAMP => |text| pad_second_fraction(text, 3).into(),
-        oid::TIMETZ => |text| add_zone_offset_minutes(pad_second_fraction(text, 3)).into(),
-        oid::TIMESTAMPTZ => |text| {
-            add_zone_offset_minutes(pad_second_fraction(text, 3)).replacen(' ', "T", 1).into()
+        oid::FLOAT4 => |text| {
+            let float = text.parse::<f32>().ok().filter(|float| float.is_finite())?;
+            Some(f64::from(float).into())
         },
-        oid::INTERVAL => |text| format_iggy_interval(text).into(),
+        oid::FLOAT8 | oid::NUMERIC => |text| lossless_float(text).map(Value::from),
+        oid::TIME | oid::TIMESTAMP => |text| Some(pad_second_fraction(text, 3).into()),
+        oid::TIMETZ => |text| Some(add_zone_offset_minutes(pad_second_fraction(text, 3)).into()),
+        oid::TIMESTAMPTZ => |text| {
+            let text = add_zone_offset_minutes(pad_second_fraction(text, 3));
+            Some(text.replacen(' ', "T", 1).into())
+        },
+        oid::INTERVAL => |text| Some(format_iggy_interval(text).into()),
         _ => return None,
     })
 }
 
-fn convert_array_elements(value: Value, convert: ValueConversion) -> Value {
+fn convert_array_elements(value: Value, convert: ValueConversion) -> Option<Value> {
     match value {
         Value::Array(items) => {
-            items.into_iter().map(|item| convert_array_elements(item, convert)).collect()
+            let items = items.into_iter().map(|item| convert_array_elements(item, convert));
+            items.collect::<Option<Vec<Value>>>().map(Value::Array)
         }
         Value::String(text) => convert(&text),
-        other => other,
+        other => Some(other),
     }
 }
 

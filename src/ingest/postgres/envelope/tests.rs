@@ -490,3 +490,71 @@ fn timestamps_and_positions_are_written_without_the_formatter_as_with_it() {
         assert_eq!(format_lsn(Lsn(lsn), &mut room), Lsn(lsn).to_string().as_bytes());
     }
 }
+
+fn iggy_envelope(format: IggyConnectorFormat) -> Envelope {
+    envelope(EnvelopePlan::Record).with_iggy_connector_format(Some(format))
+}
+
+#[test]
+fn the_iggy_envelope_rounds_no_number() {
+    let columns = [("n", oid::NUMERIC), ("short", oid::NUMERIC), ("list", 1231)];
+    let columns = columns.iter().map(|(name, type_oid)| ColumnDraft {
+        name,
+        type_oid: *type_oid,
+        key: false,
+    });
+    let mut relations = Relations::new(TableSelection::all(), false);
+    relations.define(7, "public", "t", b'd', columns).unwrap();
+    let long = "1234567890123456789.012";
+    let list = format!("{{1,{long}}}");
+    let new = tuple(&[text(long), text("12.50"), text(&list)]);
+    let case = Case { op: Op::Insert, new: Some(&new), old: None };
+    for format in [IggyConnectorFormat::Captured, IggyConnectorFormat::Polled("t".into())] {
+        let rendered = case.render_with(&relations, &mut iggy_envelope(format), &[]).unwrap();
+        assert!(rendered.contains(&format!("\"n\":{long},\"short\":12.5,")), "{rendered}");
+        assert!(rendered.contains(&format!("1,{long}")), "{rendered}");
+    }
+}
+
+#[test]
+fn an_unchanged_value_is_sent_or_has_a_header() {
+    let relations = relations(false);
+    let new = tuple(&[text("1"), text("u"), Column::Unchanged, Column::Null, Column::Null]);
+    let old = full_row();
+    let mut mark = Vec::new();
+    encode_header(&mut mark, "tidegate_unchanged_body", "true");
+    let iggy = iggy_envelope(IggyConnectorFormat::Captured);
+    for mut envelope in [envelope(EnvelopePlan::Record), envelope(EnvelopePlan::Flat), iggy] {
+        for old in [None, Some((OldKind::Full, &old))] {
+            let case = Case { op: Op::Update, new: Some(&new), old };
+            let payload = case.render(&mut envelope, &[]).unwrap();
+            let (mut cached, mut fresh) = (Vec::new(), Vec::new());
+            envelope.append_cached_headers(&mut cached, &case.row(&relations));
+            envelope.headers(&mut fresh, &case.row(&relations));
+            assert_eq!(cached, fresh);
+            assert_eq!(cached.ends_with(&mark), old.is_none(), "{payload}");
+            assert_eq!(payload.contains("\"u\",\"body\":\"long\""), old.is_some(), "{payload}");
+        }
+    }
+}
+
+#[test]
+fn invalid_text_is_found_where_it_would_be_written_as_json() {
+    let relations = relations(false);
+    let found = |form: EnvelopePlan, new: &TupleBuilder, old: &TupleBuilder| {
+        let case = Case { op: Op::Update, new: Some(new), old: Some((OldKind::Full, old)) };
+        let column = envelope(form).column_with_invalid_text(&case.row(&relations), false);
+        column.is_some_and(|column| column.name == "body")
+    };
+    let bytes = Column::Binary(b"\xff");
+    let valid = tuple(&[text("1"), text("ü"), text("\u{fffd}"), bytes, Column::Null]);
+    for latin in [Column::Text(b"M\xfcller"), Column::Binary(b"M\xfcller")] {
+        let invalid = tuple(&[text("1"), text("ü"), latin, bytes, Column::Null]);
+        assert!(found(EnvelopePlan::Flat, &invalid, &valid));
+        assert!(found(EnvelopePlan::Record, &valid, &invalid));
+        assert!(!found(EnvelopePlan::Flat, &valid, &invalid));
+        let raw = EnvelopePlan::Column { column: "body".into(), format: PayloadFormat::Raw };
+        assert!(!found(raw, &invalid, &valid));
+    }
+    assert!(!found(EnvelopePlan::Record, &valid, &valid));
+}

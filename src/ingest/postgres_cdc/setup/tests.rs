@@ -222,7 +222,6 @@ fn a_check_changes_nothing_and_finds_everything() {
     let mut fake = Fake::healthy()
         .with_server("wal_level", "replica")
         .with_server("keep_size", "-1")
-        .with_server("encoding", "SQL_ASCII")
         .with_server("sender_timeout", "1000")
         .with_server("slots", "10")
         .with_table("has_key", "f");
@@ -235,7 +234,6 @@ fn a_check_changes_nothing_and_finds_everything() {
         codes,
         [
             "wal_level",
-            "encoding",
             "wal_sender_timeout",
             "max_slot_wal_keep_size",
             "slots_exhausted",
@@ -267,7 +265,7 @@ fn a_database_without_an_encoding_is_asked_for_its_bytes_as_they_are() {
     let sets = |fake: &Fake| fake.asked.iter().any(|ask| ask.sql.starts_with("SET "));
     let mut fake = Fake::set_up().with_server("encoding", "SQL_ASCII");
     let done = ready(fake.run(saved("0/4000")));
-    assert!(sets(&fake) && done.notes.iter().any(|note| note.code == "encoding"));
+    assert!(sets(&fake) && done.is_sql_ascii);
     let mut fake = Fake::set_up();
     ready(fake.run(saved("0/4000")));
     assert!(!sets(&fake));

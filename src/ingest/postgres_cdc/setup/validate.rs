@@ -102,14 +102,7 @@ fn wal_level(server: &Server) -> Option<Finding> {
 
 fn encoding(name: &str, decoder: Decoder) -> Option<Finding> {
     match (name, decoder) {
-        ("SQL_ASCII", _) => Some(Finding::new(
-            Level::Warning,
-            "encoding",
-            "the database's encoding is SQL_ASCII",
-            "UTF8",
-            "bytes that are not UTF-8 become U+FFFD; keep them in bytea columns",
-        )),
-        ("UTF8", _) | (_, Decoder::PgOutput) => None,
+        ("UTF8" | "SQL_ASCII", _) | (_, Decoder::PgOutput) => None,
         (_, Decoder::TestDecoding) => Some(Finding::refusal(
             "encoding",
             format!("the database's encoding is {name}, and test_decoding sends text in it"),

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use twox_hash::XxHash32;
 
+use super::errors::invalid_text_error;
 use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage};
 use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{
-    CaptureSettings, ColumnRules, Decoder, DeliveryPlan, PartitionBy, TableName, TableSelection,
+    CaptureSettings, ColumnRules, Decoder, DeliveryPlan, PartitionBy, Risk, TableName,
+    TableSelection,
 };
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
@@ -66,6 +68,9 @@ pub(super) struct RowEncoder {
     /// Whether the rules place a DELETE by the values of the deleted row.
     routes_deletes_by_old_row: bool,
     pub truncates_every_partition: bool,
+    accepts_invalid_text: bool,
+    /// Whether each row is searched for text that is not UTF-8, which then stops the source.
+    checks_text: bool,
     /// Whether a route was computed since the routing columns were last copied into the checkpoint.
     pub has_new_routes: bool,
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
@@ -153,6 +158,8 @@ impl RowEncoder {
             deletes_moved_rows: false,
             routes_deletes_by_old_row: false,
             truncates_every_partition: false,
+            accepts_invalid_text: false,
+            checks_text: false,
             has_new_routes: false,
             unsaved_new_tables: Vec::new(),
             sent_rows: Vec::new(),
@@ -168,6 +175,24 @@ impl RowEncoder {
         self.routes_deletes_by_old_row = plan.routes_deletes_by_old_row();
         self.truncates_every_partition = plan.changes.truncates_every_partition;
         self.schema_routes.use_rules(plan.rules.clone());
+        self.accepts_invalid_text = plan.accepted_risks.has(Risk::InvalidText);
+    }
+
+    /// Only a database in `SQL_ASCII` stores text unchecked, so only its rows need a check.
+    pub fn use_database_encoding(&mut self, is_sql_ascii: bool) {
+        self.checks_text = is_sql_ascii && !self.accepts_invalid_text;
+        self.current_route = None;
+    }
+
+    fn refuse_invalid_text(&self, row: &Row<'_, '_>) -> Result<(), SourceError> {
+        if !self.checks_text {
+            return Ok(());
+        }
+        let RowRenderer { envelope, row_headers, .. } = &self.renderer;
+        match envelope.column_with_invalid_text(row, row_headers.is_some()) {
+            Some(column) => Err(invalid_text_error(row, &column.name)),
+            None => Ok(()),
+        }
     }
 
     /// Whether a message or its partition depends on which columns are the row's key.
@@ -266,6 +291,7 @@ impl RowEncoder {
         }
         if self.current_route.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
             if self.column_selector.is_some()
+                || self.checks_text
                 || self.renderer.row_headers.is_some()
                 || self.routes_deletes_by_old_row
             {
@@ -292,6 +318,7 @@ impl RowEncoder {
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
         self.with_filtered_row(batch, row, |encoder, batch, row, labels| {
+            encoder.refuse_invalid_text(row)?;
             let route = encoder.route_for_row(batch, row)?;
             let pinned = match row.op {
                 Op::Delete => encoder.route_by_values(batch, &route, row, labels),
@@ -432,6 +459,7 @@ impl RowEncoder {
         update: &Row<'_, '_>,
         labels: &HeaderAndIdColumns,
     ) -> Result<(), SourceError> {
+        self.refuse_invalid_text(update)?;
         let route = &self.route_for_row(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
         // Without the old routing values, the old destination is unknown. A warning about such a
@@ -633,7 +661,7 @@ impl RowAppender {
 }
 
 #[cold]
-fn describe_row(row: &Row<'_, '_>) -> String {
+pub(super) fn describe_row(row: &Row<'_, '_>) -> String {
     if row.is_from_table_snapshot() {
         return format!("a row of the snapshot of {}", row.relation.table);
     }
@@ -722,7 +750,7 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
     #[inline(always)]
     fn write_headers(&mut self, out: &mut Vec<u8>) {
         match self.is_payload_written {
-            true => self.renderer.envelope.append_cached_headers(out),
+            true => self.renderer.envelope.append_cached_headers(out, self.row),
             false => self.renderer.envelope.headers(out, self.row),
         }
     }

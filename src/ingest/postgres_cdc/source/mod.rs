@@ -333,6 +333,7 @@ impl PostgresCdc {
             system_id += 1;
         }
         encoder.set_id_generator(RowIds::new(system_id, done.timelines.clone()));
+        encoder.use_database_encoding(done.is_sql_ascii);
         self.last_setup_result = Some(done);
         self.phase = CapturePhase::Saving;
         match must_save {

@@ -30,10 +30,10 @@ pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
             "",
             match catalog.tables.iter().all(|it| catalog.allows_full(&it.table)) {
                 true => {
-                    "they are named in `unchanged`; REPLICA IDENTITY FULL supplies them at the \
-                     cost of more WAL"
+                    "they are named in `unchanged` and in headers; REPLICA IDENTITY FULL supplies \
+                     them at the cost of more WAL"
                 }
-                false => "they are named in `unchanged`",
+                false => "they are named in `unchanged` and in headers",
             },
         ));
     }
