@@ -18,6 +18,9 @@ pub(crate) struct CaptureSettings {
     pub postgres: Arc<PostgresPlan>,
     /// Replication slot, `[a-z0-9_]{1,63}`. Default `tidegate_<key>`.
     pub slot: String,
+    /// Whether the capture may read an existing slot without saved state. It may if the file names
+    /// the slot, or accepts the risk.
+    pub may_adopt_slot: bool,
     /// Publication. Default: the name of the slot.
     pub publication: String,
     /// The tables to publish.

@@ -15,12 +15,15 @@ pub(crate) enum Risk {
     // (variants)
     /// A captured row has text that is not UTF-8, whose invalid bytes would become U+FFFD.
     InvalidText,
+    /// A replication slot exists although the capture has no saved state.
+    ForeignSlot,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
 const CODES: &[(&str, Risk)] = &[
     // (codes)
     ("invalid_text", Risk::InvalidText),
+    ("foreign_slot", Risk::ForeignSlot),
 ];
 
 impl Risk {

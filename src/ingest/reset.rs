@@ -58,6 +58,7 @@ impl ResetRecord {
     /// The record of a reset that forgets `saved`, the checkpoint of the source `plan`.
     pub fn of(plan: &RoutedPlan, saved: &Checkpoint) -> ResetRecord {
         let (position, mut shown) = match saved {
+            Checkpoint::Slot(slot, ..) if !slot.has_position() => (None, String::new()),
             Checkpoint::Slot(slot, _, guarded) => {
                 let system_id = slot.system_id;
                 let end_lsn = slot.end_lsn;

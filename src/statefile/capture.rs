@@ -123,6 +123,12 @@ impl CaptureState {
         (self.epoch, self.sequence)
     }
 
+    /// Whether the entry has a position. One without is a *claim*: it only records that the capture
+    /// was about to create the slot in this cluster.
+    pub fn has_position(&self) -> bool {
+        self.end_lsn != 0
+    }
+
     /// Drops an unfinished transaction that contradicts the position. It is only an optimization,
     /// and an inconsistent state cannot be saved.
     #[must_use]

@@ -328,10 +328,13 @@ fn routing_tests_and_odd_routes_are_found_offline() {
 
 #[test]
 fn a_saved_position_is_compared_with_the_slot() {
-    let place = Place::new(ORDERS);
+    let mut place = Place::new(ORDERS);
     place.pg.sql("create publication tidegate_shop for table orders");
     place.pg.sql("select pg_create_logical_replication_slot('tidegate_shop', 'pgoutput')");
     place.pg.sql("insert into orders select n, 'x' from generate_series(1, 10) n");
+    let (_, advice) = place.check().only(1, ": foreign_slot");
+    assert!(advice.contains("slot = \"tidegate_shop\""), "{advice}");
+    place.source.insert_str(0, "slot = \"tidegate_shop\"\n");
     let checked = place.check();
     checked.ok();
     let (seen, _) = checked.noted("note", ": slot_without_position");

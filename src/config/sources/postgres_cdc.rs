@@ -13,7 +13,7 @@ use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
     CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    TableName, TableSelection,
+    Risk, TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -57,6 +57,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         key: key.into(),
         postgres: Arc::new(postgres),
         slot,
+        may_adopt_slot: section.has("slot") || delivery.accepted_risks.has(Risk::ForeignSlot),
         publication,
         tables,
         decoder,

@@ -146,7 +146,8 @@ impl PublicationMembers {
 
     /// One statement. pg_depend leads to the schemas, whose own catalog Postgres 14 lacks. A table
     /// has sent all its rows if one transaction created and published it, or if it never had any;
-    /// that takes a lock, so it is asked of new members only.
+    /// that takes a lock, so it is asked of new members only. The tables that a publication of all
+    /// tables lists are its exceptions, and not members.
     pub fn sql(&self, publication: &str) -> String {
         let array = |values: Vec<String>| format!("ARRAY[{}]", values.join(", "));
         let of =
@@ -171,6 +172,7 @@ impl PublicationMembers {
              WHEN c.relfilenode = c.oid AND c.relpages = 0 AND c.reltuples < 0 \
              THEN pg_catalog.pg_relation_size(c.oid) = 0 END \
              FROM p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid \
+             AND NOT p.puballtables \
              JOIN pg_catalog.pg_class c ON c.oid = r.prrelid \
              JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              UNION ALL SELECT 'exists', COALESCE(c.oid, n.oid), k.schema, k.name, false \

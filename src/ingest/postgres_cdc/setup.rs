@@ -11,6 +11,7 @@
 
 mod additions;
 mod blockers;
+mod claim;
 mod column_rules;
 mod detached;
 mod exclusions;
@@ -59,6 +60,7 @@ use publication::PublicationChange;
 use sql::QueriedTables;
 
 pub use crate::ingest::postgres::finding::{Finding, Level};
+pub use claim::SlotOwnership;
 pub(super) use facts::{read_all, result_set};
 pub(crate) use moves::RowMoves;
 pub(crate) use names::{MissedTable, TableNameQuery};
@@ -144,6 +146,12 @@ impl Setup {
     /// The captured tables with their lists of columns, if there are rules for columns.
     pub(crate) fn take_table_columns(&mut self) -> Vec<TableColumns> {
         std::mem::take(&mut self.column_check.tables)
+    }
+
+    /// The server's system identifier and timeline, if the latest query creates the slot.
+    pub(crate) fn server_of_new_slot(&self) -> Option<(u64, u32)> {
+        let identity = self.identity.as_ref().filter(|_| self.state == SetupState::CreateSlot)?;
+        Some((identity.system_id, identity.timeline))
     }
 
     /// The first query.
@@ -287,7 +295,11 @@ impl Setup {
         let (finding, gap) =
             resume::slot(&self.options, self.slot.as_ref(), wal_end, known).unzip();
         self.gap = gap.flatten().or(self.gap.take());
-        found.extend(finding);
+        // The advice to adopt a slot is of no use if the capture cannot read that slot.
+        let is_usable = self.slot.is_some() && found.iter().all(|it| it.level < Level::Refusal);
+        let identity = self.identity.as_ref().filter(|_| is_usable);
+        let foreign = identity.and_then(|it| claim::foreign_slot(&self.options, it.system_id));
+        found.extend(foreign.or(finding));
         if self.options.is_imported && self.slot.is_none() && self.options.saved.is_none() {
             found.push(resume::imported_slot_missing(&self.options));
         }

@@ -36,6 +36,7 @@ use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::setup::SlotOwnership;
 use crate::ingest::postgres_cdc::table_record;
 use crate::ingest::source::SourceError;
 use crate::net::resolve::{Resolver, ResolverThread};
@@ -135,7 +136,10 @@ fn saved_positions(
     let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
     let used = plan.routed.iter().map(|source| used_destinations(source, files));
     let imported_slots = imports.map(|(source, _)| source.clone()).collect();
-    SavedPositions { used_destinations: used.collect(), mirrors, captures, guarded, imported_slots }
+    let owner = |it: &RoutedPlan| Some((it.delivery.key.clone(), slot_ownership(it, files)?));
+    let slot_owners = plan.routed.iter().filter_map(owner).collect();
+    let used_destinations = used.collect();
+    SavedPositions { used_destinations, mirrors, captures, guarded, imported_slots, slot_owners }
 }
 
 fn upstream_findings(
@@ -222,7 +226,21 @@ fn saved_of(source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<FeedState>> 
 fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<(CaptureState, Vec<GuardedTable>)> {
     let RoutedState { delivery, checkpoint } = routed_start(plan, files).ok()?.entry?;
     let Checkpoint::Slot(slot, _, guarded) = checkpoint else { return None };
-    Some((delivery.with_slot(*slot), guarded))
+    slot.has_position().then(|| (delivery.with_slot(*slot), guarded))
+}
+
+/// What a start would know about the owner of a capture's slot. `None` for another kind of source,
+/// and for a capture that would not start.
+fn slot_ownership(plan: &RoutedPlan, files: &StateFiles) -> Option<SlotOwnership> {
+    let capture = plan.capture()?;
+    let saved = routed_start(plan, files).ok()?;
+    let entry = match saved.entry.as_ref().map(|entry| &entry.checkpoint) {
+        Some(Checkpoint::Slot(slot, ..)) => Some(&**slot),
+        _ => None,
+    };
+    let has_reset_record = saved.carried.iter().any(RoutedState::is_reset_record);
+    let was_reset = entry.is_none() && (has_reset_record || !saved.set_aside.is_empty());
+    Some(SlotOwnership::of(capture, entry, was_reset))
 }
 
 /// Logs in to the broker of an MQTT source.

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use super::forget::EntrySelection;
 use super::shared_source::EtcdSource;
+use crate::batch::SourceKey;
 use crate::config::Config;
 use crate::control::saved::routed_start;
 use crate::coordination::store::Write;
@@ -38,8 +39,11 @@ pub(super) fn record_file(config: &Config, files: &StateFiles, source: &str) -> 
     });
     let mut record = record.unwrap_or_default();
     record.gap = None;
-    let state = record::no_entries(&plan.delivery.key, wall().0);
-    Some(state.with_routed([record.encode(0)]))
+    Some(file_with(&plan.delivery.key, &record))
+}
+
+fn file_with(source: &SourceKey, reset: &ResetRecord) -> StateFile {
+    record::no_entries(source, wall().0).with_routed([reset.encode(0)])
 }
 
 /// Writes `file` to the state directory.
@@ -85,7 +89,11 @@ pub(super) fn write_shared(
     let files = source.files();
     let state = with_positions(ControlState::default(), config, &files, &key, selection);
     let facts = state.facts().map(|(fact_key, fact)| record::of_fact(&key, fact_key, fact));
-    let file = record_file(config, &files, &key).filter(|_| selection.is_none());
+    // If etcd has lost the state of a capture, only a record ties the slot to the capture again.
+    let is_capture = config.captures().any(|capture| capture.key == key);
+    let of_lost_state = || is_capture.then(|| file_with(&key, &ResetRecord::default()));
+    let file = record_file(config, &files, &key).or_else(of_lost_state);
+    let file = file.filter(|_| selection.is_none());
     let routed =
         file.map(|file| (Unit::of_source(&key), Record { file: Some(file), ..Record::default() }));
     let records: Vec<(Unit, Record)> = facts.chain(routed).collect();

@@ -446,7 +446,7 @@ fn a_two_phase_slot_is_replaced_or_altered() {
              select pg_create_logical_replication_slot('{SLOT}', 'pgoutput', false, true); \
              insert into orders values (1)"
         );
-        let stage = Stage::on(pg, &sql, BOUND);
+        let stage = Stage::on(pg, &sql, &format!("{BOUND}slot = \"{SLOT}\"\n"));
         let mut daemon = stage.start();
         if stage.pg.major() < 18 {
             stage.delivers(&mut stage.recover(daemon, "slot_two_phase", "pg_drop"), &[9]);

@@ -265,7 +265,7 @@ fn a_half_open_connection_is_given_up_after_twice_the_servers_patience() {
 
 #[test]
 fn a_slot_in_other_hands_is_waited_for_and_its_reader_named() {
-    let stage = Stage::new(TABLES, BOUND);
+    let stage = Stage::new(TABLES, &format!("slot = \"tidegate_shop\"\n{BOUND}"));
     let mut first = stage.streaming();
     insert(&stage, "orders", 1, 1);
     stage.wait_for(&mut first, "orders", 1);
@@ -325,9 +325,8 @@ fn a_first_start_makes_its_slot_without_a_destination() {
     };
     down.stop();
     let daemon = stage.start();
-    eventually(limit(), "a position", || {
-        when(stage.home.state_dir().join("shop.0.state").exists())
-    });
+    let slots = "select count(confirmed_flush_lsn) from pg_replication_slots";
+    eventually(limit(), "a slot", || when(stage.pg.value(slots) == "1"));
     daemon.kill();
     insert(&stage, "orders", 1, 10);
     down.start().expect("a free port");

@@ -1,5 +1,6 @@
 //! A smoke test of captures on Postgres 18, with every change streamed before its commit.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use serde_json::json;
@@ -318,5 +319,21 @@ fn a_column_that_an_index_only_includes_is_no_part_of_the_key() {
     assert!(daemon.lines().iter().any(|line| line.contains("routing_identity")));
     stage.pg.sql("insert into orders values (1, 'a'); update orders set kind = 'b'");
     stage.wait_for(&mut daemon, "b", 1);
+    daemon.stop();
+}
+
+#[test]
+fn a_table_with_a_temporal_key_gets_its_snapshot_in_several_chunks() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let sql = "create extension btree_gist; \
+        create table prices (id int, valid int4range, primary key (id, valid without overlaps)); \
+        insert into prices select n / 3, int4range(n, n + 1) from generate_series(1, 3000) n";
+    let source = "tables = [\"public.prices\"]\nsnapshot = \"initial\"\n\
+        stream = \"$stream\"\ntopic = \"prices\"\n";
+    let stage = Stage::on(pg, sql, source);
+    let mut daemon = stage.start();
+    let got = stage.wait_for(&mut daemon, "prices", 3000);
+    let periods: HashSet<String> = got.iter().map(|it| data(it)["valid"].to_string()).collect();
+    assert_eq!((got.len(), periods.len()), (3000, 3000));
     daemon.stop();
 }

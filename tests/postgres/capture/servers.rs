@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::switches::{named, once, order_json, row_ids};
 use crate::support::stage::{Stage, limit};
-use crate::support::{Daemon, Postgres, Stop, eventually, soak, throughout, when};
+use crate::support::{Daemon, Home, Postgres, Stop, eventually, soak, throughout, when};
 
 pub(super) const ORDERS: &str = "create table orders (id bigint primary key, note text)";
 pub(super) const BOUND: &str =
@@ -587,4 +587,36 @@ fn a_slot_that_is_temporary_or_decodes_two_phases_is_refused() {
         ends_with(&stage, &mut daemon, code, &[SLOT]);
         daemon.stop();
     }
+}
+
+#[test]
+fn a_daemon_without_state_leaves_the_slot_of_another_alone() {
+    let mut stage = Stage::new(ORDERS, BOUND).after_one();
+    insert(&stage.pg, 2..=2);
+    let original = std::mem::replace(&mut stage.home, Home::new());
+    let mut copy = stage.start();
+    ends_with(&stage, &mut copy, "foreign_slot", &[SLOT]);
+    copy.stop();
+    stage.home = original;
+    stage.delivers(&mut stage.streaming(), &[1, 2, 9]);
+}
+
+#[test]
+fn a_slot_is_recognized_after_a_kill_before_its_first_position_is_saved() {
+    let stage = Stage::new(ORDERS, BOUND);
+    let mut older = stage.pg.session("postgres");
+    older.sql("begin; insert into orders values (1, 'older')");
+    let count = |from: &str| stage.pg.value(&format!("select count(*) from {from}"));
+    let daemon = stage.start();
+    eventually(limit(), "the slot to wait", || when(count("pg_locks where not granted") == "1"));
+    daemon.kill();
+    older.sql("commit");
+    stage.released();
+    // The server finishes the slot without its client, unless it notices the kill in time.
+    stage.pg.sql(&format!(
+        "select pg_create_logical_replication_slot('{SLOT}', 'pgoutput') \
+         where not exists (select from pg_replication_slots)"
+    ));
+    insert(&stage.pg, 2..=2);
+    stage.delivers(&mut stage.streaming(), &[2, 9]);
 }

@@ -31,13 +31,19 @@ pub(crate) fn published_tables(publication: &str) -> String {
          WHERE d.refclassid = 'pg_catalog.pg_publication'::pg_catalog.regclass \
          AND e.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass AND d.refobjid = {id}"
     );
+    let listed = format!("SELECT prrelid FROM pg_catalog.pg_publication_rel WHERE prpubid = {id}");
+    // A publication of all tables lists only those of its EXCEPT clause, so before Postgres 19 it
+    // lists none. The partitions of such a table are excluded with it.
+    let is_excepted = format!(
+        "(p.puballtables AND (c.oid IN ({listed}) OR c.relispartition AND ARRAY({listed}) \
+         && ARRAY(SELECT pg_catalog.pg_partition_ancestors(c.oid)::pg_catalog.oid)))"
+    );
     // The OIDs below 16384 belong to system tables.
     let is_member = |class: &str| {
         format!(
             "({class}.relkind IN ('r', 'p') AND {class}.relpersistence = 'p' \
              AND {class}.oid >= 16384 AND (p.puballtables OR {class}.relnamespace IN ({schemas}) \
-             OR {class}.oid IN (SELECT prrelid FROM pg_catalog.pg_publication_rel \
-             WHERE prpubid = {id})))"
+             OR {class}.oid IN ({listed})))"
         )
     };
     let is_below_member = format!(
@@ -58,6 +64,7 @@ pub(crate) fn published_tables(publication: &str) -> String {
          LEFT JOIN LATERAL (SELECT * FROM pg_catalog.pg_publication_rel WHERE prrelid = c.oid \
          OFFSET 0) r ON r.prpubid = p.oid \
          AND c.relnamespace NOT IN ({schemas}) WHERE c.relkind IN ('r', 'p', 'f') \
+         AND NOT {is_excepted} \
          AND CASE WHEN p.pubviaroot THEN {is_member} AND NOT {is_below_member} \
          ELSE c.relkind <> 'p' AND ({is_member} OR NOT p.puballtables AND {is_below_member}) END)"
     )

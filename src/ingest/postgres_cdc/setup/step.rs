@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::claim::SlotOwnership;
 use super::moves::RowMoves;
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
@@ -45,6 +46,8 @@ pub struct SetupSettings {
     pub database: Option<String>,
     /// The saved position.
     pub saved: Option<Saved>,
+    /// Whether the slot is the capture's own, if it exists.
+    pub ownership: SlotOwnership,
     /// Continue after changes that are lost, and record the gap.
     pub accept_gap: bool,
     /// Only check, and change nothing.
@@ -93,6 +96,7 @@ impl SetupSettings {
             failover: false,
             database: None,
             saved: None,
+            ownership: SlotOwnership::Own,
             accept_gap: false,
             check: false,
             known: Vec::new(),
@@ -112,6 +116,7 @@ impl SetupSettings {
     /// The options for a capture without saved state.
     pub(crate) fn of(plan: &CaptureSettings) -> SetupSettings {
         SetupSettings {
+            ownership: SlotOwnership::of(plan, None, false),
             tables: plan.tables.clone(),
             decoder: plan.decoder,
             operations: plan.operations,

@@ -120,6 +120,40 @@ fn a_slot_without_a_saved_position_starts_where_it_was_confirmed() {
 }
 
 #[test]
+fn a_slot_that_nothing_ties_to_the_capture_is_refused_by_a_start_and_by_a_check() {
+    for ownership in [SlotOwnership::Unproven, SlotOwnership::ClaimedIn(SYSTEM + 1)] {
+        let start = SetupSettings { ownership, ..options() };
+        assert!(ready(Fake::healthy().run(start.clone())).slot_created);
+        let refusal = refused(Fake::set_up().run(start.clone()));
+        assert_eq!(refusal.code, "foreign_slot");
+        let check = SetupSettings { check: true, ..start };
+        let Step::Checked(findings) = Fake::set_up().run(check) else { panic!("a check") };
+        assert!(findings.contains(&refusal));
+    }
+}
+
+#[test]
+fn a_claimed_or_imported_slot_is_read_without_a_saved_position() {
+    let claimed = SetupSettings { ownership: SlotOwnership::ClaimedIn(SYSTEM), ..options() };
+    let imported =
+        SetupSettings { ownership: SlotOwnership::Unproven, is_imported: true, ..options() };
+    for start in [claimed, imported] {
+        assert_eq!(ready(Fake::set_up().run(start)).start_at, lsn("0/3000"));
+    }
+}
+
+#[test]
+fn a_table_that_a_publication_of_all_tables_excludes_is_refused() {
+    let mut fake = Fake::set_up();
+    set(&mut fake.publications[0], "all_tables", "t");
+    fake.published.clear();
+    let refusal = refused(fake.run(saved("0/4000")));
+    assert_eq!(refusal.code, "table_not_published");
+    let advice = refusal.fix.to_string();
+    assert!(advice.contains("EXCEPT") && !advice.contains("ADD TABLE"), "{advice}");
+}
+
+#[test]
 fn options_of_the_start_follow_the_configuration_and_the_columns() {
     let streaming = SetupSettings { streaming: true, binary: true, ..saved("0/4000") };
     let done = ready(Fake::set_up().run(streaming.clone()));

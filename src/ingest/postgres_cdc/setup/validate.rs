@@ -508,7 +508,14 @@ fn membership(
             ));
             continue;
         }
-        findings.push(unpublished(name, &options.publication));
+        let mut finding = unpublished(name, &options.publication);
+        // Postgres cannot add a table to a publication of all tables.
+        if found.iter().any(|publication| publication.all_tables) {
+            let include = "if the publication excludes the table with EXCEPT, remove it from that \
+                           list; if it is a partition, name its root in `tables`";
+            finding.fix = Fix::from(include).or(LEAVE_OUT);
+        }
+        findings.push(finding);
     }
     let others = published
         .iter()

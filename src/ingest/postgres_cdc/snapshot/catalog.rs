@@ -55,7 +55,7 @@ pub(crate) struct KeyColumn {
     pub base_oid: u32,
     /// The index's collation as SQL, if the type has one.
     pub collation: Option<String>,
-    /// The schema of the index's operator class, which also holds its operators.
+    /// The schema of the operator class that orders the column, which also holds its operators.
     pub operator_schema: String,
 }
 
@@ -164,9 +164,15 @@ const KEY_INDEX: &str = "SELECT x.indkey, x.indnkeyatts, x.indclass, x.indcollat
     FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid AND x.indisvalid AND x.indimmediate \
     AND (x.indisreplident OR x.indisprimary) ORDER BY x.indisreplident DESC LIMIT 1";
 
-/// The place of column `a` in the key of index `i`, and how the index orders it.
-const KEY_PLACE: &str = "SELECT place, (SELECT s.nspname FROM pg_catalog.pg_opclass o \
-    JOIN pg_catalog.pg_namespace s ON s.oid = o.opcnamespace WHERE o.oid = i.indclass[place]) \
+/// The place of column `a` in the key of index `i`, and how the column is ordered. Only a B-tree
+/// has an order. A temporal key has a GiST index, so its columns take the default order of their
+/// base type `t`. For a type without a class of its own, such as a range, that order is builtin.
+const KEY_PLACE: &str = "SELECT place, COALESCE((SELECT s.nspname FROM pg_catalog.pg_opclass o \
+    JOIN pg_catalog.pg_namespace s ON s.oid = o.opcnamespace \
+    JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod WHERE m.amname = 'btree' \
+    AND (o.oid = i.indclass[place] \
+    OR o.opcdefault AND o.opcintype = COALESCE(t.base_oid, a.atttypid)) \
+    ORDER BY o.oid = i.indclass[place] DESC LIMIT 1), 'pg_catalog') \
     AS operator_schema, NULLIF(i.indcollation[place], 0)::pg_catalog.regcollation \
     AS key_collation FROM pg_catalog.generate_series(0, i.indnkeyatts - 1) place \
     WHERE i.indkey[place] = a.attnum LIMIT 1";

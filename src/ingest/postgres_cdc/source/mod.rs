@@ -42,7 +42,9 @@ use self::slot::SavedReplicationSlot;
 use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
-use super::setup::{RowMoves, Session, SetupSettings, Step, Watch, failover, of_skipped_changes};
+use super::setup::{
+    QueryRequest, RowMoves, Session, SetupSettings, Step, Watch, failover, of_skipped_changes,
+};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName};
@@ -82,6 +84,8 @@ enum CapturePhase {
         /// The acked position when set-up began.
         from: Lsn,
         timer: Option<SetupTimer>,
+        /// The query that creates the slot, while the claim on that slot is being saved.
+        held_query: Option<QueryRequest>,
     },
     /// Set-up has finished. Its result is being saved, which must happen before anything is read.
     Saving,
@@ -227,7 +231,7 @@ impl PostgresCdc {
         let history = encoder.column_history_to_save();
         let setup = Box::new(setup.with_columns(encoder.column_rules.clone(), history));
         let from = slot.acked_position().end_lsn;
-        self.phase = CapturePhase::SettingUp { setup, from, timer: None };
+        self.phase = CapturePhase::SettingUp { setup, from, timer: None, held_query: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));
         self.advance_setup(cx, Setup::begin)
     }
@@ -238,16 +242,21 @@ impl PostgresCdc {
         cx: &mut SourceCtx<'_>,
         input: impl FnOnce(&mut Setup) -> Step,
     ) -> CaptureResult {
-        let CapturePhase::SettingUp { setup, from, timer } = &mut self.phase else { return Ok(()) };
+        let CapturePhase::SettingUp { setup, from, timer, held_query } = &mut self.phase else {
+            return Ok(());
+        };
         *timer = None;
         match input(setup) {
             Step::Ask(query) => {
-                let session = match query.on {
-                    Session::Query => &mut self.capture_stream.sessions.query_session,
-                    Session::Replication => &mut self.capture_stream.sessions.replication_session,
-                };
-                session.query(cx, CaptureQueryPurpose::Setup, query.sql);
-                *timer = query.within.map(|within| (cx.now.mono + within, Setup::overdue as _));
+                let slot = &mut self.capture_stream.saved_slot_state;
+                match setup.server_of_new_slot().filter(|_| slot.needs_claim()) {
+                    Some((system_id, timeline)) => {
+                        slot.claim(system_id, timeline);
+                        *held_query = Some(query);
+                        cx.request(Action::SaveNow);
+                    }
+                    None => self.send_setup_query(cx, query),
+                }
             }
             Step::Wait { after, why } => {
                 cx.request(Action::Report(reason::CAPTURE_WAITING, why));
@@ -285,6 +294,26 @@ impl PostgresCdc {
             Step::Checked(_) => {}
         }
         Ok(())
+    }
+
+    fn send_setup_query(&mut self, cx: &mut SourceCtx<'_>, query: QueryRequest) {
+        let CapturePhase::SettingUp { timer, .. } = &mut self.phase else { return };
+        let session = match query.on {
+            Session::Query => &mut self.capture_stream.sessions.query_session,
+            Session::Replication => &mut self.capture_stream.sessions.replication_session,
+        };
+        session.query(cx, CaptureQueryPurpose::Setup, query.sql);
+        *timer = query.within.map(|within| (cx.now.mono + within, Setup::overdue as _));
+    }
+
+    /// Takes the step that has waited for a save: the creation of the slot, or the stream's start.
+    fn handle_saved(&mut self, cx: &mut SourceCtx<'_>) {
+        let CapturePhase::SettingUp { held_query, .. } = &mut self.phase else {
+            return self.start_replication(cx);
+        };
+        if let Some(query) = held_query.take() {
+            self.send_setup_query(cx, query);
+        }
     }
 
     fn finish_setup(
@@ -594,7 +623,7 @@ impl Source for PostgresCdc {
                 return result;
             }
             SourceEvent::Worker(_) => {}
-            SourceEvent::Saved => self.start_replication(cx),
+            SourceEvent::Saved => self.handle_saved(cx),
             SourceEvent::Credit { linger } => {
                 let stream = self.replication_input_state();
                 if !self.capture_stream.snapshots.take_credit(cx, &stream) {

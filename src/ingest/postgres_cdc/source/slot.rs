@@ -23,7 +23,7 @@ use crate::ingest::postgres_cdc::schemas::{
     NewTables, SchemaRoster, SchemaSelection, matches_schemas,
 };
 use crate::ingest::postgres_cdc::setup::{
-    Gap, LOCK_TIMEOUT, Saved, SetupSettings, TableNameQuery, failover, fixes,
+    Gap, LOCK_TIMEOUT, Saved, SetupSettings, SlotOwnership, TableNameQuery, failover, fixes,
 };
 use crate::ingest::postgres_cdc::unwritable::{self, UnwritableTable};
 use crate::ingest::postgres_cdc::{Position, SetupDone, Unfinished, lineage};
@@ -78,8 +78,12 @@ impl SavedReplicationSlot {
         saved: Option<CaptureState>,
         accept_gap: bool,
     ) -> SavedReplicationSlot {
-        let has_position = saved.is_some();
-        let mut entry = saved.unwrap_or_else(|| CaptureState {
+        let has_position = saved.as_ref().is_some_and(CaptureState::has_position);
+        // Of a claim, only the server is kept, because nothing was read under its other settings.
+        let (system_id, timeline) = saved.as_ref().map_or((0, 0), |it| (it.system_id, it.timeline));
+        let mut entry = saved.filter(|_| has_position).unwrap_or_else(|| CaptureState {
+            system_id,
+            timeline,
             slot: plan.slot.clone(),
             database: plan.postgres.database.clone(),
             decoder: plan.decoder.as_str().to_owned(),
@@ -178,6 +182,24 @@ impl SavedReplicationSlot {
         self.plan.decoder == Decoder::TestDecoding
     }
 
+    fn ownership(&self) -> SlotOwnership {
+        // An entry gets its timeline with a claim or with its first position.
+        let saved = Some(&self.capture_state).filter(|entry| entry.timeline != 0);
+        SlotOwnership::of(&self.plan, saved, self.forgotten_position.is_some())
+    }
+
+    /// Whether a claim must be saved before the slot is created, because nothing else would tie the
+    /// slot to the capture after a crash.
+    pub fn needs_claim(&self) -> bool {
+        self.ownership() != SlotOwnership::Own && !self.is_from_iggy_connector
+    }
+
+    /// Records that the capture is about to create its slot on this server.
+    pub fn claim(&mut self, system_id: u64, timeline: u32) {
+        self.capture_state.system_id = system_id;
+        self.capture_state.timeline = timeline;
+    }
+
     pub fn setup_options(&self) -> SetupSettings {
         let CaptureState { system_id, timeline, end_lsn, .. } = self.capture_state;
         SetupSettings {
@@ -187,6 +209,7 @@ impl SavedReplicationSlot {
                 timeline,
                 end_lsn: Lsn(end_lsn),
             }),
+            ownership: self.ownership(),
             accept_gap: self.accept_gap,
             known: self.capture_state.tables.clone(),
             known_by: Some(self.capture_state.publication.clone()),

@@ -14,7 +14,7 @@ use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
 use crate::ingest::postgres_cdc::setup::{
-    QueryRequest, RowMoves, Saved, Session, Setup, SetupSettings, Step,
+    QueryRequest, RowMoves, Saved, Session, Setup, SetupSettings, SlotOwnership, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::settings::{SessionSettings, results};
@@ -53,7 +53,7 @@ pub(super) async fn ask(
     (source, plan): (RoutedPlan, Arc<CaptureSettings>),
     (saved, members): (Option<CaptureState>, PublicationMembers),
     guarded: Vec<GuardedTable>,
-    is_imported: bool,
+    (is_imported, ownership): (bool, SlotOwnership),
     resolver: Rc<Resolver>,
 ) -> Database {
     let moves = Some(RowMoves::of(&source.delivery));
@@ -65,7 +65,7 @@ pub(super) async fn ask(
             return standby.map_or(Database::Unusable(cause), |it| Database::Judged(vec![it]));
         }
     };
-    let options = SetupSettings { moves, is_imported, ..options(&plan, saved) };
+    let options = SetupSettings { moves, is_imported, ownership, ..options(&plan, saved) };
     let setup = Setup::new(options).with_columns(columns, guarded);
     let mut database = sessions.all_questions(setup).await;
     if let Database::Judged(findings) = &mut database

@@ -15,7 +15,7 @@ use iggy_binary_protocol::WireIdentifier;
 
 use super::database::{self, Database};
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{ClusterPlan, Config, OnBadRecord, Partitions};
+use crate::config::{ClusterPlan, Config, OnBadRecord, Partitions, Risk, RoutedPlan};
 use crate::control::mirror::provision::mark::{self, Origin};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
@@ -29,6 +29,7 @@ use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo,
 use crate::ingest::iggy::evidence::TopicScope;
 use crate::ingest::iggy::fingerprint::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::setup::SlotOwnership;
 use crate::net::error::ConnFailure;
 use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::finding::Finding;
@@ -52,6 +53,8 @@ pub(super) struct SavedPositions {
     pub guarded: Vec<Vec<GuardedTable>>,
     /// The captures that continue a slot of Iggy's connector.
     pub imported_slots: Vec<SourceKey>,
+    /// Whether the slot is its own, for each capture whose state can be read.
+    pub slot_owners: BTreeMap<SourceKey, SlotOwnership>,
 }
 
 /// The replies of all clusters and databases.
@@ -148,12 +151,16 @@ impl Inventory {
         }
         let mut databases = Vec::new();
         let imported_slots = saved.imported_slots;
+        let slot_owners = saved.slot_owners;
         let captures = plan.routed.iter().filter_map(|source| Some((source, source.capture()?)));
         for (((source, capture), saved), guarded) in captures.zip(saved.captures).zip(saved.guarded)
         {
             let plans = (source.clone(), capture.clone());
             let is_imported = imported_slots.contains(&capture.key);
-            let asking = database::ask(plans, saved, guarded, is_imported, resolver.clone());
+            // Unreadable state is reported as such, so the slot needs no second finding.
+            let ownership = slot_owners.get(&capture.key).copied().unwrap_or(SlotOwnership::Own);
+            let origin = (is_imported, ownership);
+            let asking = database::ask(plans, saved, guarded, origin, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {
@@ -170,6 +177,7 @@ impl Inventory {
         for (key, database) in databases {
             let mut database = database.await;
             if let Some(source) = plan.routed.iter().find(|source| source.delivery.key == key) {
+                excuse_new_slot(plan, source, slot_owners.get(&key).copied(), &mut database);
                 super::snapshots::ask(source, &mut database, resolver.clone()).await;
                 super::number_columns::ask(source, &mut database, resolver.clone()).await;
             }
@@ -209,6 +217,26 @@ impl ClusterAnswers {
     /// The text to append to a finding about this missing topic, which may be empty.
     pub(super) fn suggestion(&self, missing: &TopicName) -> String {
         topic_suggestion(self.similar.get(missing))
+    }
+}
+
+/// Withdraws the refusal of a slot that a running daemon has created since the command first read
+/// the state. The daemon saves its claim first, so the state then differs from what it was
+/// `before`.
+fn excuse_new_slot(
+    plan: &Config,
+    source: &RoutedPlan,
+    before: Option<SlotOwnership>,
+    database: &mut Database,
+) {
+    let Database::Judged(findings) = database else { return };
+    let Some(at) = findings.iter().position(|it| it.code == Risk::ForeignSlot.code()) else {
+        return;
+    };
+    let files = SavedState::read(plan).unwrap_or_default().files;
+    let now = super::slot_ownership(source, &files);
+    if now != before && matches!(now, Some(SlotOwnership::Own | SlotOwnership::ClaimedIn(_))) {
+        findings.remove(at);
     }
 }
 
