@@ -106,11 +106,6 @@ impl ColumnFilter {
         !self.excluded.as_ref().is_some_and(has) && self.included.as_ref().is_none_or(has)
     }
 
-    /// Whether a list has this name.
-    pub fn names(&self, column: &str) -> bool {
-        self.excluded.iter().chain(&self.included).flatten().any(|name| name == column)
-    }
-
     /// An entry of `exclude_columns` applies, if only an empty one.
     pub fn has_exclusions(&self) -> bool {
         self.excluded.is_some()

@@ -17,6 +17,12 @@ pub(crate) enum Risk {
     InvalidText,
     /// A replication slot exists although the capture has no saved state.
     ForeignSlot,
+    /// Row security hides rows from a poller, whose cursor then passes them.
+    RowSecurity,
+    /// A poller never reads a row whose tracking value or key is NULL.
+    NullableTrackingColumn,
+    /// New rows fall below a poller's cursor, because their tracking values do not increase.
+    UnorderedTrackingColumn,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
@@ -24,6 +30,9 @@ const CODES: &[(&str, Risk)] = &[
     // (codes)
     ("invalid_text", Risk::InvalidText),
     ("foreign_slot", Risk::ForeignSlot),
+    ("row_security", Risk::RowSecurity),
+    ("nullable_tracking_column", Risk::NullableTrackingColumn),
+    ("unordered_tracking_column", Risk::UnorderedTrackingColumn),
 ];
 
 impl Risk {

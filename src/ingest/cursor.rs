@@ -105,6 +105,12 @@ impl<K: Clone> SavedCursor<K> {
         self.passed.take_if(|it| it.iter().filter_map(|range| range.after.as_ref()).any(is_long));
     }
 
+    /// The cursor that has yet to pass the rows which a count covers.
+    pub fn before_counted_rows(self) -> SavedCursor<K> {
+        let settled = self.passed.map_or(self.settled, |[counted, _]| counted.after);
+        SavedCursor { settled, passed: None, journal: self.journal }
+    }
+
     /// Without its journal a cursor only repeats rows.
     pub fn clear_journal(&mut self) {
         self.journal.clear();

@@ -20,7 +20,9 @@ use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{read_routing, template};
-use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, TableSelection};
+use crate::config::{
+    AcceptedRisks, DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, TableSelection,
+};
 
 /// Tables of one source. Their positions share one checkpoint.
 pub(crate) const MAX_POLLED_TABLES: usize = 100;
@@ -64,6 +66,7 @@ pub(crate) struct PollPlan {
     pub retry_interval: Duration,
     /// A wait for a transaction that takes this long is `Degraded`.
     pub degraded_after: Duration,
+    pub accepted_risks: AcceptedRisks,
 }
 
 impl PollPlan {
@@ -137,6 +140,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         columns: delivery.columns.clone(),
         retry_interval: delivery.retry_interval,
         degraded_after: delivery.degraded_after,
+        accepted_risks: delivery.accepted_risks.clone(),
     };
     Some((delivery, SourcePlan::PostgresPoll(Arc::new(plan))))
 }

@@ -1,6 +1,7 @@
 //! Detects rows that a polling source has missed, by periodically counting the rows behind its
-//! cursor. It also reports when a table has to wait because its journal is full. The journal lists
-//! the rows beyond the cursor that were already sent; see `ingest::cursor`.
+//! cursor, and has the counted range read again. It also reports when a table has to wait because
+//! its journal is full. The journal lists the rows beyond the cursor that were already sent; see
+//! `ingest::cursor`.
 
 use std::time::Duration;
 
@@ -23,6 +24,15 @@ use crate::time::{Millis, Now};
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
 /// The time after which a crowded journal should have had room, if no value is about to settle.
 const CROWDED_FOR: Duration = Duration::from_secs(5);
+
+/// What a count means for the reading of its table.
+pub(super) enum CountVerdict {
+    Continue,
+    /// Few of the journal's rows were left. Those repeat.
+    JournalCleared,
+    /// The counted range has unsent rows. A count cannot tell which, so the others repeat.
+    Reread,
+}
 
 /// The counts of one table.
 #[derive(Default)]
@@ -69,13 +79,15 @@ impl RowCountAudit {
         Some(sql::count(plan, layout, bounds, now.wall))
     }
 
-    /// Returns whether the journal was cleared, because few of its rows are left. Those repeat.
+    /// Unless the tracking column `is_ordered`, missed rows are reported as lost. They then keep
+    /// appearing anywhere in the table, so a rereading would never end and still not find them all.
     pub fn handle_count(
         &mut self,
         cx: &mut SourceCtx<'_>,
         (table, cursor): (&TableName, &mut Cursor<CursorKey>),
+        is_ordered: bool,
         answer: Result<Vec<Rows>, ServerError>,
-    ) -> bool {
+    ) -> CountVerdict {
         let was_failing = std::mem::replace(&mut self.is_failing, answer.is_err());
         let rows = match answer {
             Ok(rows) => {
@@ -87,7 +99,7 @@ impl RowCountAudit {
                 None
             }
         };
-        let Some(rows): Option<u64> = rows else { return false };
+        let Some(rows): Option<u64> = rows else { return CountVerdict::Continue };
         if self.is_beyond {
             let is_stale = rows < cursor.journal_len() as u64 / 2;
             if is_stale {
@@ -95,9 +107,16 @@ impl RowCountAudit {
                 saved.clear_journal();
                 *cursor = Cursor::restore(saved);
             }
-            return is_stale;
+            return if is_stale { CountVerdict::JournalCleared } else { CountVerdict::Continue };
         }
         let missed = cursor.handle_count(rows);
+        if missed > 0 && is_ordered {
+            cx.warn(format!(
+                "rows_reread: {missed} rows of {table} appeared behind the cursor, so the last \
+                 {rows} rows are sent again; a longer look_back avoids such duplicates"
+            ));
+            return CountVerdict::Reread;
+        }
         if missed > 0 {
             self.is_random = cursor.settled().is_some_and(CursorKey::is_random_uuid);
             self.missed += missed;
@@ -107,7 +126,7 @@ impl RowCountAudit {
             cx.record((MessageOutcome::Lost, reason::ROWS_MISSED.code), missed, &cause);
             cx.request(Action::CountError(describe(table, missed)));
         }
-        false
+        CountVerdict::Continue
     }
 
     pub fn condition(&self, table: &TableName, now: Millis) -> Option<(Reason, String)> {

@@ -5,10 +5,10 @@
 use super::columns::excluded_key;
 use super::key::CursorKey;
 use super::progress::TableIdentity;
-use super::settings;
 use super::sql::table_name;
 use super::tracking::{HELD_ROWS, TrackingRule};
-use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
+use super::{risks, settings};
+use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, Risk, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
@@ -25,8 +25,10 @@ const CLOCKS: &[&str] = &[
 ];
 /// Calls in a default that gives random values.
 const RANDOM: &[&str] = &["gen_random_uuid()", "uuid_generate_v4()", "uuidv4()"];
-const INCREASING: &str = "set tracking_column to an identity column or a timestamptz DEFAULT now()";
-const NO_CURSOR: &str = "use delete_after_read, processed_column or kind = \"postgres_cdc\"";
+pub(super) const INCREASING: &str =
+    "set tracking_column to an identity column or a timestamptz DEFAULT now()";
+pub(super) const NO_CURSOR: &str =
+    "use delete_after_read, processed_column or kind = \"postgres_cdc\"";
 /// What the column `a` of `pg_attribute` is. A probe checks it for the columns of the key.
 pub(super) const DEFINITION: &str =
     "concat_ws(' ', a.attnum, a.attname, a.atttypid, a.atttypmod, a.attcollation)";
@@ -61,7 +63,7 @@ pub(crate) fn query(plan: &PollPlan, table: &TableName) -> String {
          {MAY_READ_WAL} AS may_read_wal, {DEFINITION} AS definition, \
          a.attnum, a.attname, a.atttypid, a.attcollation, a.attnotnull, \
          greatest(a.atttypmod, t.typtypmod) AS atttypmod, \
-         format_type(a.atttypid, a.atttypmod) AS sql_type, a.attgenerated <> '' AS is_generated, \
+         format_type(a.atttypid, a.atttypmod) AS sql_type, \
          nullif(n.nspname, 'pg_catalog') AS type_schema, b.typname, b.typcategory, \
          (SELECT array_position(i.indkey[0:i.indnkeyatts - 1], a.attnum) FROM pg_index i \
           WHERE i.indrelid = c.oid AND i.indisprimary) AS key_position, \
@@ -140,6 +142,8 @@ pub(super) struct PolledLayout {
     /// would delete or mark it unsent, so each page looks for them.
     pub may_repeat_keys: bool,
     pub has_custom_query: bool,
+    /// The source accepts that row security hides rows. Otherwise a read under a policy fails.
+    pub may_hide_rows: bool,
     pub rule: TrackingRule,
 }
 
@@ -187,6 +191,7 @@ impl PolledLayout {
                 || tracking.is("has_children")
                 || plan.primary_key_column.is_some() && !is_unique,
             has_custom_query: plan.custom_query.is_some(),
+            may_hide_rows: plan.accepted_risks.has(Risk::RowSecurity),
             rule: TrackingRule::default(),
             table: table.clone(),
             listed: listed.clone(),
@@ -205,7 +210,8 @@ impl PolledLayout {
             columns,
         };
         layout.rule = TrackingRule::new(plan, &layout, layout.late_commit_hole(plan).is_none());
-        layout.refusal(plan).or_else(|| excluded_key(&layout)).map_or(Ok(layout), Err)
+        let refused = layout.refusal(plan).or_else(|| excluded_key(&layout));
+        refused.or_else(|| risks::of_definition(plan, &layout)).map_or(Ok(layout), Err)
     }
 
     pub fn tracking(&self) -> &CatalogColumn {
@@ -250,20 +256,6 @@ impl PolledLayout {
     /// An index begins with the tracking column.
     pub fn is_indexed(&self) -> bool {
         self.tracking().get("is_unique").is_some()
-    }
-
-    /// Whether `column` is left out because it is generated, as logical replication leaves it out.
-    /// It is sent if the configuration names it or needs it.
-    pub fn leaves_out(&self, plan: &PollPlan, column: &CatalogColumn) -> bool {
-        let name = column.name();
-        let is_needed = self.primary_key.iter().any(|it| it == name)
-            || self.filter.names(name)
-            || plan.has_iggy_envelope
-            || plan.custom_query.is_some()
-            || plan.columns.is_label(name)
-            || plan.routing_columns.iter().any(|it| it == name)
-            || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);
-        column.is("is_generated") && self.filter.sends(name) && !is_needed
     }
 
     /// The leading columns of a page, which are not part of the message.
@@ -373,16 +365,6 @@ impl PolledLayout {
                 and tracking value";
             warn("key_not_unique", found, fix.into());
         }
-        let generated = self.columns.iter().filter(|it| self.leaves_out(plan, it));
-        let generated: Vec<&str> = generated.map(CatalogColumn::name).collect();
-        if !generated.is_empty() {
-            let found = format!("the generated columns {generated:?} of {table} are not sent");
-            warn("generated_columns", found, "to send them, name them in include_columns".into());
-        }
-        if tracking.is("has_row_security") {
-            let found = format!("row-level security of {table} applies to the role");
-            warn("row_security", found, "hidden rows are not sent; grant BYPASSRLS".into());
-        }
         findings
     }
 
@@ -440,16 +422,6 @@ pub(crate) fn absent_routing_columns<'c>(
     let wanted = format!("a table that has it: without it {outcome}");
     let fix = "correct the name in the routing; case counts";
     Some(Finding::new(level, "routing_column", found, wanted, fix))
-}
-
-/// Describes rows that no cursor reaches.
-pub(super) fn null_keys(layout: &PolledLayout) -> Finding {
-    let nullable = layout.key.iter().filter(|column| !column.is("attnotnull"));
-    let names: Vec<String> = nullable.map(|column| format!("{:?}", column.name())).collect();
-    let found =
-        format!("rows of {} with NULL in {} are not sent", layout.table, names.join(" or "));
-    let fix = "give them a value above the cursor, and make the column NOT NULL";
-    Finding::new(Level::Warning, "null_tracking_value", found, "", fix)
 }
 
 /// Describes rows that the source cannot tell apart.

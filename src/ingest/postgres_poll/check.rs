@@ -1,9 +1,9 @@
 //! The queries and findings of `tidegate check` for one polled table. They change nothing.
 
-use super::catalog::{self, PolledLayout};
+use super::catalog::PolledLayout;
 use super::key::CursorKey;
 use super::tracking::HorizonLimits;
-use super::{probe, sql};
+use super::{probe, risks, sql};
 use crate::config::{PollPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::ServerError;
@@ -17,7 +17,7 @@ pub(crate) struct TableCheck<'p> {
 }
 
 impl<'p> TableCheck<'p> {
-    /// Takes the answer to [`catalog::query`].
+    /// Takes the answer to [`super::catalog::query`].
     pub fn new(
         plan: &'p PollPlan,
         table: &TableName,
@@ -51,7 +51,9 @@ impl<'p> TableCheck<'p> {
         let mut findings = self.layout.findings(self.plan);
         findings.extend(match answer {
             Err(error) => Some(query_failed(&self.layout.table, &error)),
-            Ok(rows) => probe::has_null_keys(&rows).then(|| catalog::null_keys(&self.layout)),
+            Ok(rows) => {
+                probe::has_null_keys(&rows).then(|| risks::null_keys(self.plan, &self.layout))
+            }
         });
         findings
     }
@@ -59,5 +61,7 @@ impl<'p> TableCheck<'p> {
 
 /// The server has refused a query that reads the table.
 pub(super) fn query_failed(table: &TableName, error: &ServerError) -> Finding {
-    Finding::new(Level::Wait, "query_failed", format!("reading {table}: {error}"), "", "")
+    risks::of_error(table, error).unwrap_or_else(|| {
+        Finding::new(Level::Wait, "query_failed", format!("reading {table}: {error}"), "", "")
+    })
 }

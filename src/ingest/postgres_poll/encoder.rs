@@ -274,11 +274,9 @@ fn relation(
             relations.learn_type(type_oid, schema, name).map_err(protocol)?;
         }
         let key = layout.primary_key.iter().any(|column| column == name);
-        let keeps =
-            layout.filter.sends(name) && !known.is_some_and(|it| layout.leaves_out(plan, it));
         // The column may have been renamed since the table was described.
         let was = known.filter(|_| plan.custom_query.is_none()).map_or(name, |it| it.name());
-        let keeps = keeps && layout.filter.sends(was);
+        let keeps = layout.filter.sends(name) && layout.filter.sends(was);
         drafts.extend(keeps.then_some(ColumnDraft { name, type_oid, key }));
         is_kept.push(keeps);
     }

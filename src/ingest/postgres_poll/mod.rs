@@ -8,7 +8,7 @@
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
 //! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them
 //! when they are no longer [`unacked`]. Each request carries its own [`settings`], and a page that
-//! meets back-pressure ends in a [`stall`].
+//! meets back-pressure ends in a [`stall`]. A table with one of the [`risks`] is not read.
 
 mod audit;
 pub(crate) mod catalog;
@@ -25,6 +25,7 @@ mod progress;
 pub(crate) mod reset;
 mod reuse;
 mod rewind;
+mod risks;
 mod scan;
 pub(crate) mod settings;
 pub(crate) mod sql;

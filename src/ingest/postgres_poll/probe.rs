@@ -216,6 +216,12 @@ fn if_unchanged(layout: &PolledLayout, oid: &str) -> String {
         super::catalog::DEFINITION,
         list(layout.key.iter().map(|it| it.text("definition")).collect()),
     );
+    let not_null = layout.key.iter().filter(|it| it.is("attnotnull"));
+    same += &format!(
+        " AND ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = {oid} \
+         AND attnotnull) @> ARRAY[{}]::text[]",
+        list(not_null.map(|it| it.name()).collect()),
+    );
     if !layout.filter.is_empty() {
         same += &format!(
             " AND ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = {oid} \

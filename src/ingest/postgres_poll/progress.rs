@@ -218,6 +218,14 @@ impl TableProgress {
         self.handle_saved();
     }
 
+    /// Puts the floor at the start of the counted range. The journal stays, so that the rows beyond
+    /// the old floor are not repeated.
+    pub fn reread_counted_rows(&mut self) {
+        self.cursor = Cursor::restore(self.cursor.save().before_counted_rows());
+        self.saving = self.acked();
+        self.handle_saved();
+    }
+
     /// The floor, or else `initial_offset`.
     pub fn low(&self) -> Option<&CursorKey> {
         self.cursor.settled().or(self.history.start())

@@ -17,6 +17,10 @@ const PAGE_PORTAL: &str = "page";
 /// avoided then looks costly enough to be compiled, so that is disabled too.
 const NO_SORT: &str =
     "SELECT WHERE set_config('enable_sort', 'off', true) || set_config('jit', 'off', true) = ''";
+/// Until the end of the transaction, makes a query fail if row security could hide rows from it. A
+/// policy can appear at any time, so a look at the catalog would not keep the cursor behind them.
+const NO_HIDDEN_ROWS: &str =
+    "SELECT WHERE pg_catalog.set_config('row_security', 'off', true) IS NULL";
 /// The row version of `t` is written by this transaction or one of its subtransactions.
 const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
      THEN txid_status(txid_current_if_assigned() - age(t.xmin)) = 'in progress' END";
@@ -80,6 +84,7 @@ impl Statement {
     /// The messages that run this page. `by_index`: see [`can_follow_index`].
     pub(super) fn into_page(self, layout: &PolledLayout, by_index: bool) -> Vec<u8> {
         let mut out = Vec::new();
+        forbid_hidden_rows(layout, &mut out);
         if by_index {
             settings::encode_silent(NO_SORT, &mut out);
         }
@@ -92,9 +97,19 @@ impl Statement {
 /// The messages that run the statements in one transaction, each with a snapshot of its own.
 pub(super) fn encode(layout: &PolledLayout, statements: &[Statement]) -> Vec<u8> {
     let mut out = Vec::new();
+    // The triggers of a commit may rely on the policies of other tables.
+    if statements.iter().all(|statement| statement.kind != StatementKind::Commit) {
+        forbid_hidden_rows(layout, &mut out);
+    }
     statements.iter().for_each(|statement| statement.encode(layout, "", &mut out));
     out.extend(query::sync());
     out
+}
+
+fn forbid_hidden_rows(layout: &PolledLayout, out: &mut Vec<u8>) {
+    if !layout.may_hide_rows {
+        settings::encode_silent(NO_HIDDEN_ROWS, out);
+    }
 }
 
 pub(super) fn table_name(table: &TableName) -> String {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::audit::{self, RowCountAudit};
+use super::audit::{self, CountVerdict, RowCountAudit};
 use super::catalog::{self, PolledLayout};
 use super::encoder::{PageRow, PolledRowEncoder};
 use super::key::{CursorKey, MAX_KEY_BYTES, PolledRowIds};
@@ -22,7 +22,7 @@ use super::standby::StandbyWatch;
 use super::tracking::{HorizonLimits, TrackingRule};
 use super::unacked::Unacked;
 use super::watermark::Watermark;
-use super::{columns, sql, upgrade};
+use super::{columns, risks, sql, upgrade};
 use crate::config::{PollPlan, TableName};
 use crate::fanout::destinations::DestId;
 use crate::fanout::writer::BatchWriter;
@@ -452,8 +452,14 @@ impl PolledTableState {
         }
         self.progress.reuse.handle_probe(cx.now.mono, layout, answer);
         let had_null_keys = std::mem::replace(&mut self.has_null_keys, probe.has_null_keys);
-        if self.has_null_keys && !had_null_keys {
-            log(cx, &catalog::null_keys(layout));
+        if self.has_null_keys {
+            let finding = risks::null_keys(&self.plan, layout);
+            if finding.level == Level::Refusal {
+                return self.handle_finding(cx, &finding);
+            }
+            if !had_null_keys {
+                log(cx, &finding);
+            }
         }
         let is_held = self.is_full && self.scan.newest().is_none();
         let last = probe.sequence.and_then(|it| it.last());
@@ -472,8 +478,17 @@ impl PolledTableState {
     }
 
     pub fn handle_count(&mut self, cx: &mut SourceCtx<'_>, answer: Result<Vec<Rows>, ServerError>) {
-        if self.audit.handle_count(cx, (&self.name, &mut self.progress.cursor), answer) {
-            self.restart();
+        let is_ordered = self.layout.as_ref().is_some_and(risks::is_ordered);
+        let counted = (&self.name, &mut self.progress.cursor);
+        match self.audit.handle_count(cx, counted, is_ordered, answer) {
+            CountVerdict::Continue => {}
+            CountVerdict::JournalCleared => self.restart(),
+            CountVerdict::Reread => {
+                self.progress.reread_counted_rows();
+                self.restart();
+                cx.request(Action::NewEpoch);
+                cx.request(Action::SaveNow);
+            }
         }
     }
 
@@ -667,7 +682,8 @@ impl PolledTableState {
         {
             return Some(condition.into());
         }
-        let finding = catalog::null_keys(self.layout.as_ref().filter(|_| self.has_null_keys)?);
+        let layout = self.layout.as_ref().filter(|_| self.has_null_keys)?;
+        let finding = risks::null_keys(&self.plan, layout);
         Some((reason::RUNNING, format!("{}: {finding}", finding.code)).into())
     }
 }

@@ -108,13 +108,10 @@ fn a_snapshot_needs_no_grant_on_an_excluded_column() {
 }
 
 #[test]
-fn polling_sends_a_generated_column_that_is_listed_and_check_names_another() {
+fn polling_sends_a_generated_column() {
     let sql = "create table t (id int primary key, twice int generated always as (id * 2) stored); \
                insert into t values (1)";
-    let mut stage = stage("postgres_poll", sql, &format!("tables = ['t']\n{BOUND}"));
-    let (_, said) = run(&stage, &["check"]);
-    assert!(said.contains("generated_columns") && said.contains("twice"), "{said}");
-    stage.source += "include_columns.t = ['id', 'twice']";
+    let stage = stage("postgres_poll", sql, &format!("tables = ['t']\n{BOUND}"));
     let _daemon = start(&stage);
     assert_eq!(row(&stage, "public.t", 1), json!({"id": 1, "twice": 2}));
 }

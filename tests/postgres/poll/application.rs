@@ -78,7 +78,8 @@ fn views_policies_and_triggers_run_as_for_the_role_and_values_keep_their_text() 
         json!({"id": 1, "rate": 2, "day": "2024-01-02", "since": since, "source": "app.rates"})
     );
     daemon.stop();
-    stage.source = stage.source.replace("[\"priced\"]", "[\"orders\"]\nprocessed_column = 'sent'");
+    let marking = "[\"orders\"]\nprocessed_column = 'sent'\naccept_risks = ['row_security']";
+    stage.source = stage.source.replace("[\"priced\"]", marking);
     let mut daemon = stage.start();
     let got = stage.wait_for(&mut daemon, "orders", 2);
     assert_eq!(got[1].payload["data"]["at"], "2024-01-01T20:00:00Z");

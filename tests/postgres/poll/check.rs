@@ -3,7 +3,7 @@
 use super::*;
 
 /// The exit code and the output.
-fn check(stage: &Stage) -> (i32, String) {
+pub(super) fn check(stage: &Stage) -> (i32, String) {
     let file = stage.home.config_file();
     std::fs::write(&file, stage.config()).expect("a configuration file");
     let (code, out, errors) = stage.home.run(&["check", "--config", &file.to_string_lossy()]);
@@ -21,7 +21,10 @@ fn check_names_the_guarantee_of_each_table() {
          create table own (id int, k int primary key); insert into own values (null, 1)"
     );
     let tables = ["orders", "identity", "cached", "pooled", "copy", "own"];
-    let keys = format!("tables = {tables:?}\n{BOUND}routing.partition_key_column = \"tenant\"");
+    let keys = format!(
+        "tables = {tables:?}\n{BOUND}accept_risks = ['nullable_tracking_column']\n\
+         routing.partition_key_column = \"tenant\""
+    );
     let (code, said) = check(&stage_with(&sql, &keys));
     assert_eq!(code, 0, "{said}");
     for words in [

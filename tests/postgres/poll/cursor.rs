@@ -24,7 +24,7 @@ fn an_orderly_restart_sends_nothing_again() {
 #[test]
 fn full_pages_follow_at_once_and_lose_no_tie_of_a_composite_key() {
     let sql = r#"create schema "My s"; create table "My s"."Or'd""ers" (id int, "Re gion" text,
-                 "Seen At" timestamptz default '2020-01-01', primary key ("Re gion", id));
+                 "Seen At" timestamptz not null default '2020-01-01', primary key ("Re gion", id));
                  insert into "My s"."Or'd""ers" select n, 'a''"\' from generate_series(1, 10) n"#;
     let keys = format!(
         "tables = ['''\"My s\".\"Or'd\"\"ers\"''']\ntracking_column = \"Seen At\"\nbatch_size = 3\n\
@@ -120,7 +120,7 @@ fn a_missing_table_stops_no_other_and_a_backlog_starves_none() {
 fn null_and_infinite_tracking_values_do_not_move_the_cursor() {
     let sql = "create table orders (id int primary key, at timestamptz default now()); \
                insert into orders values (1, null), (2, 'infinity'), (3, default)";
-    let stage = stage(sql, "tracking_column = \"at\"");
+    let stage = stage(sql, "tracking_column = \"at\"\naccept_risks = ['nullable_tracking_column']");
     let mut daemon = stage.start();
     expect(&stage, &mut daemon, [3]);
     shows(&stage, &daemon, "null_tracking_value");
@@ -155,12 +155,12 @@ fn a_join_that_repeats_a_key_stops_the_table_and_skips_no_row() {
 
 #[test]
 fn a_custom_query_binds_its_values_and_keeps_ties() {
-    let sql = "create table orders (id int primary key, tag text); \
+    let sql = "create table orders (id int primary key, tag text not null); \
                insert into orders select n, 'x''; --' from generate_series(1, 9) n";
     let query = "SELECT id, tag, $now_unix > 0 AS sane FROM $table WHERE tag > '$offset' \
                  AND id <> 5 AND $now > '2020-01-01' ORDER BY tag LIMIT $limit";
-    let stage =
-        stage(sql, &format!("tracking_column = \"tag\"\nbatch_size = 2\ncustom_query = {query:?}"));
+    let keys = "tracking_column = \"tag\"\naccept_risks = ['unordered_tracking_column']";
+    let stage = stage(sql, &format!("{keys}\nbatch_size = 2\ncustom_query = {query:?}"));
     let mut daemon = stage.start();
     expect(&stage, &mut daemon, [1, 2, 3, 4, 6, 7, 8, 9]);
     assert_eq!(stage.got("orders")[0].payload["data"]["sane"], true);

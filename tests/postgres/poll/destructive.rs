@@ -69,7 +69,7 @@ fn a_delete_that_a_trigger_skips_is_a_failure_and_no_resend() {
 
 #[test]
 fn a_late_row_and_odd_keys_are_deleted_too() {
-    let sql = r#"create table orders (id int, k text, u uuid default gen_random_uuid(),
+    let sql = r#"create table orders (id int not null, k text, u uuid default gen_random_uuid(),
                  primary key (k, u))"#;
     let keys = "delete_after_read = true\nbatch_size = 2\ncustom_query = \"SELECT * FROM $table\"";
     let mut stage = stage(sql, keys);
@@ -115,7 +115,8 @@ fn a_trigger_finds_a_table_without_its_schema() {
 
 #[test]
 fn rows_that_share_a_key_stay_until_they_can_be_told_apart() {
-    let sql = "create table orders (id int, note text, done boolean not null default false); \
+    let sql = "create table orders (id int not null, note text, \
+               done boolean not null default false); \
                insert into orders values (1, 'a'), (2, 'b'), (2, 'c')";
     for mode in MODES {
         let stage = stage(sql, &format!("{mode}primary_key_column = \"id\"\nbatch_size = 2"));
@@ -249,7 +250,7 @@ fn a_delete_that_a_rule_a_policy_or_a_partition_skips_is_a_failure() {
             "{table} partition by range (id); create table part partition of orders default; {skip}"
         ),
     ] {
-        let mut stage = stage(&sql, MODES[0]);
+        let mut stage = stage(&sql, &format!("{}accept_risks = ['row_security']", MODES[0]));
         restrict(&mut stage, "select, delete on orders");
         insert(&stage, 2);
         stage.start().says("left 2 of them");

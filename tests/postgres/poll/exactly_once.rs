@@ -6,7 +6,8 @@ use super::*;
 
 #[test]
 fn a_row_that_returns_to_earlier_values_across_a_crash_is_sent() {
-    let table = "create table orders (id int primary key, note text, at date default now())";
+    let table =
+        "create table orders (id int primary key, note text, at date not null default now())";
     for (children, expected) in [
         ("", &["A", "B", "other", "A"][..]),
         ("create table child () inherits (orders)", &["A", "B", "other", "A", "other"]),

@@ -8,6 +8,7 @@ mod cursor;
 mod destructive;
 mod exactly_once;
 mod late;
+mod risks;
 mod rows;
 mod settling;
 

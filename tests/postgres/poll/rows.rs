@@ -7,7 +7,7 @@ fn a_row_has_the_json_of_a_capture_whatever_the_roles_settings() {
     let sql = "create type mood as enum ('ok'); create domain small as int; \
                create table orders (id int primary key, a numeric, b float8, c bytea, \
                d timestamptz, e date, f interval, g jsonb, h int[], i mood[], j small, k text, \
-               l int generated always as (id + 1) stored, m bool); \
+               m bool); \
                alter role postgres set datestyle = 'German'; \
                alter role postgres set timezone = 'Asia/Tokyo'; \
                alter role postgres set bytea_output = 'escape'";
@@ -15,7 +15,7 @@ fn a_row_has_the_json_of_a_capture_whatever_the_roles_settings() {
     let mut daemon = stage.streaming();
     stage.pg.sql(
         r#"insert into orders values (1, 1.10, 'NaN', '\x00ff', '2024-01-02 03:04:05.678+00',
-           'infinity', '1 day', '{"a": [1]}', '{1,NULL}', '{ok}', 7, E'"\n', default, null)"#,
+           'infinity', '1 day', '{"a": [1]}', '{1,NULL}', '{ok}', 7, E'"\n', null)"#,
     );
     stage.wait_for(&mut daemon, "orders", 1);
     daemon.stop();

@@ -3,7 +3,9 @@
 use super::*;
 use crate::support::{Postgres, Stop};
 
-const BY_AT: &str = "tracking_column = \"at\"\n";
+/// The tests track columns of every type, and declare none of them NOT NULL.
+const BY_AT: &str = "tracking_column = \"at\"\n\
+                     accept_risks = ['nullable_tracking_column', 'unordered_tracking_column']\n";
 
 fn table(column: &str) -> String {
     format!("create table orders (id serial primary key, note text, at {column})")
@@ -104,7 +106,7 @@ fn an_initial_offset_of_now_keeps_its_value_under_another_name_or_column() {
 }
 
 #[test]
-fn a_row_within_the_look_back_arrives_and_an_older_one_is_reported() {
+fn a_row_within_the_look_back_arrives_and_an_older_one_is_reread() {
     let stage = stage(&table("timestamptz"), &format!("{BY_AT}look_back = \"10m\""));
     let write = |age: &str| {
         stage.pg.sql(&format!("insert into orders (at) values (now() - interval '{age}')"))
@@ -115,10 +117,13 @@ fn a_row_within_the_look_back_arrives_and_an_older_one_is_reported() {
     let mut daemon = stage.start();
     shows(&stage, &daemon, ", 1) + 1 rows");
     write("24 hours 5 minutes");
-    write("31 hours");
     expect(&stage, &mut daemon, 1..=3);
-    stage.reason(&mut daemon, "rows_missed");
-    shows(&stage, &daemon, "1 rows of public.orders appeared behind the cursor");
+    write("31 hours");
+    // Only the row behind the cursor repeats, because the journal has the other two.
+    expect(&stage, &mut daemon, [1, 2, 3, 4, 1]);
+    let got = stage.got("orders");
+    assert_eq!(got[4].id, got[0].id);
+    daemon.says("1 rows of public.orders appeared behind the cursor");
 }
 
 #[test]
