@@ -15,6 +15,7 @@
 
 mod abandon;
 mod bottleneck;
+mod caller;
 mod connectors;
 mod console;
 mod dead_letters;
@@ -46,6 +47,7 @@ pub(crate) mod tls;
 mod topic_lag;
 mod traffic;
 
+pub(crate) use caller::WANTS_VALUES_HEADER;
 pub(crate) use overview::DaemonFacts;
 pub(crate) use process::DROPPED_LOG_LINES;
 pub use process::ProcessUsage;

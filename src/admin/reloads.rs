@@ -11,13 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{get, post};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::caller::{Caller, withhold};
 use super::metric_writer::MetricWriter;
 use super::routes::{COMMAND_TIMEOUT, HandlerState, RequestBody, json, refusal, refuse_body};
 use crate::status::reload::ReloadReport;
@@ -94,10 +95,15 @@ impl Reloads {
 }
 
 pub(super) fn routes() -> Router<Arc<HandlerState>> {
-    let outcome = async |State(shared): State<Arc<HandlerState>>, Path(number): Path<String>| {
-        await_report(&shared, number.parse().unwrap_or(0)).await
-    };
     Router::new().route("/reload", post(reload)).route("/reload/{number}", get(outcome))
+}
+
+async fn outcome(
+    State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
+    Path(number): Path<String>,
+) -> Response {
+    await_report(&shared, caller, number.parse().unwrap_or(0)).await
 }
 
 async fn reload(State(shared): State<Arc<HandlerState>>, body: RequestBody) -> Response {
@@ -106,13 +112,13 @@ async fn reload(State(shared): State<Arc<HandlerState>>, body: RequestBody) -> R
     }
     let number = shared.cache.overview().info.reloads.request();
     match number {
-        Some(number) => await_report(&shared, number).await,
+        Some(number) => await_report(&shared, Caller::SeesValues, number).await,
         None => refusal(StatusCode::CONFLICT, "this daemon has no file to read again".into()),
     }
 }
 
 /// 200 or 422 with the report, or 202 with the number if the reload takes longer than a command.
-async fn await_report(shared: &HandlerState, number: u64) -> Response {
+async fn await_report(shared: &HandlerState, caller: Caller, number: u64) -> Response {
     let reloads = shared.cache.overview().info.reloads.clone();
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     while Instant::now() < deadline {
@@ -120,7 +126,7 @@ async fn await_report(shared: &HandlerState, number: u64) -> Response {
             let log = reloads.log();
             if let Some(report) = log.reports.iter().find(|it| it.number == number) {
                 let refused = report.error.as_ref().map(|_| StatusCode::UNPROCESSABLE_ENTITY);
-                return json(refused.unwrap_or(StatusCode::OK), report);
+                return caller.reply(refused.unwrap_or(StatusCode::OK), report, withhold);
             }
             if number <= log.reports.back().map_or(0, |it| it.number) || number > log.begun + 1 {
                 let text = format!("there is no such reload among the last {KEPT} of this run");

@@ -2,7 +2,8 @@
 //!
 //! Reads need no token on loopback or a Unix socket. Commands need the bearer token of `[admin]`.
 //! On other addresses, every route but `/livez` and the console's files needs it. A refused request
-//! changes nothing. [`ApiAccess`] has what `iggy_api` adds to these rules.
+//! changes nothing. [`ApiAccess`] has what `iggy_api` adds to these rules, and [`Caller`] what a
+//! read without the token may show.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, Path, Request, State};
+use axum::extract::{DefaultBodyLimit, Extension, Path, Request, State};
 use axum::http::header::{
     ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
     X_CONTENT_TYPE_OPTIONS,
@@ -22,6 +23,7 @@ use axum::routing::{MethodRouter, get, post};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
+use super::caller::{Caller, WANTS_VALUES_HEADER, withhold, withhold_in_rows, withhold_in_status};
 use super::connectors::{connector, connectors, destinations};
 use super::history::{self, FlowHistory};
 use super::metrics::{Exposition, TextFormat};
@@ -117,7 +119,7 @@ pub(super) fn router(shared: HandlerState) -> Router {
 /// Passes a request on, or refuses it and names the missing credential.
 async fn authorise(
     State(shared): State<Arc<HandlerState>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
@@ -131,22 +133,25 @@ async fn authorise(
     let key = key.filter(|_| access != Some(ApiAccess::IgnoresKey));
     let takes_key = key.is_some();
     let needs_key = takes_key && access == Some(ApiAccess::NeedsKey);
-    if access == Some(ApiAccess::Public)
-        || (is_open && !needs_key)
-        || (takes_key && runtime::has_key(&shared, request.headers()))
-    {
-        return next.run(request).await;
-    }
-    if shared.token.is_none() && !takes_key {
-        let text = "nothing can be changed here: set token in [admin] and restart".to_owned();
-        return refusal(StatusCode::FORBIDDEN, text);
-    }
     let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer = shown.and_then(|value| value.split_once(' '));
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     // The commands and the console send the key as a bearer token.
-    if bearer.is_some_and(|(_, shown)| shared.token.iter().chain(key).any(|it| it.matches(shown))) {
+    let has_token =
+        bearer.is_some_and(|(_, shown)| shared.token.iter().chain(key).any(|it| it.matches(shown)));
+    let is_trusted = has_token || (takes_key && runtime::has_key(&shared, request.headers()));
+    let has_secret = shared.token.is_some() || takes_key;
+    let has_rows = shared.cache.overview().info.sources.iter().any(|it| !it.is_mirror());
+    let withholds = !is_trusted && has_secret && has_rows;
+    let lacks_values = withholds && request.headers().contains_key(WANTS_VALUES_HEADER);
+    if is_trusted || access == Some(ApiAccess::Public) || (is_open && !needs_key && !lacks_values) {
+        let caller = if withholds { Caller::Anonymous } else { Caller::SeesValues };
+        request.extensions_mut().insert(caller);
         return next.run(request).await;
+    }
+    if !has_secret {
+        let text = "nothing can be changed here: set token in [admin] and restart".to_owned();
+        return refusal(StatusCode::FORBIDDEN, text);
     }
     if needs_key || (shared.token.is_none() && request.headers().contains_key("api-key")) {
         return runtime::unauthorized();
@@ -166,13 +171,22 @@ async fn livez(State(shared): State<Arc<HandlerState>>) -> Response {
     json(if report.live { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
-async fn readyz(State(shared): State<Arc<HandlerState>>) -> Response {
-    let report = readiness(&shared.cache.overview(), shared.cache.now());
-    json(if report.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
+async fn readyz(
+    State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    let view = shared.cache.overview();
+    let report = readiness(&view, shared.cache.now());
+    let code = if report.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    caller.reply(code, &report, |body| withhold_in_rows(&view, &mut body["reasons"], "source"))
 }
 
 /// With `?max_lag_age=2s`, the mirrors also renew older lags, which a later reply then shows.
-async fn status(State(shared): State<Arc<HandlerState>>, uri: Uri) -> Response {
+async fn status(
+    State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Response {
     let mut parameters = uri.query().unwrap_or_default().split('&');
     if let Some(text) = parameters.find_map(|parameter| parameter.strip_prefix("max_lag_age=")) {
         let Ok(max_age) = value::duration(text) else {
@@ -182,7 +196,9 @@ async fn status(State(shared): State<Arc<HandlerState>>, uri: Uri) -> Response {
         // If the channel is full, the lag stays visibly old, and the caller asks again.
         _ = shared.orders.send(AdminCommand::RenewLags(max_age));
     }
-    json(StatusCode::OK, &status_report(&shared.cache.overview(), shared.cache.now()))
+    let view = shared.cache.overview();
+    let report = status_report(&view, shared.cache.now());
+    caller.reply(StatusCode::OK, &report, |body| withhold_in_status(&view, body))
 }
 
 async fn schema() -> Response {
@@ -199,22 +215,30 @@ async fn metrics(State(shared): State<Arc<HandlerState>>, headers: HeaderMap) ->
     }
 }
 
-async fn all_connectors(State(shared): State<Arc<HandlerState>>) -> Response {
-    json(StatusCode::OK, &connectors(&shared.cache.overview()))
+async fn all_connectors(
+    State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    let view = shared.cache.overview();
+    caller.reply(StatusCode::OK, &connectors(&view), |rows| withhold_in_rows(&view, rows, "key"))
 }
 
 async fn one_connector(
     State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
     Path(key): Path<String>,
 ) -> Response {
-    found(&key, connector(&shared.cache.overview(), &key, shared.cache.now()))
+    let view = shared.cache.overview();
+    found(caller.about(&view, &key), &key, connector(&view, &key, shared.cache.now()))
 }
 
 async fn its_destinations(
     State(shared): State<Arc<HandlerState>>,
+    Extension(caller): Extension<Caller>,
     Path(key): Path<String>,
 ) -> Response {
-    found(&key, destinations(&shared.cache.overview(), &key))
+    let view = shared.cache.overview();
+    found(caller.about(&view, &key), &key, destinations(&view, &key))
 }
 
 async fn route_mapping(
@@ -231,12 +255,13 @@ async fn route_mapping(
         let why = format!("source {key:?} has not fetched its mapping yet; see its status");
         return refusal(StatusCode::SERVICE_UNAVAILABLE, why);
     }
-    found(&key, route.map(RouteTransform::document))
+    // The mapping is part of the configuration, and no row has contributed to it.
+    found(Caller::SeesValues, &key, route.map(RouteTransform::document))
 }
 
-fn found(key: &str, report: Option<impl Serialize>) -> Response {
+fn found(caller: Caller, key: &str, report: Option<impl Serialize>) -> Response {
     match report {
-        Some(report) => json(StatusCode::OK, &report),
+        Some(report) => caller.reply(StatusCode::OK, &report, withhold),
         None => refusal(StatusCode::NOT_FOUND, Refused::Unknown(key.to_owned()).to_string()),
     }
 }

@@ -360,11 +360,12 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Instant;
 
-    use super::super::fixture::{finding, info, running, shard};
+    use super::super::fixture::{capture, condition, finding, info, info_of, running, shard};
     use super::super::routes::MAX_BODY_BYTES;
     use super::*;
     use crate::config::AdminToken;
     use crate::os::mailbox::{Inbox, mailbox};
+    use crate::status::Status;
     use crate::status::admin_command::{Abandon, Action, Answer, Refused};
 
     fn plan(listen: &str, token: Option<&str>) -> AdminPlan {
@@ -596,6 +597,35 @@ mod tests {
         assert_eq!(status, 405);
         assert!(head.contains("allow: post"), "{head}");
         assert!(orders.take().is_none(), "no order came through");
+    }
+
+    #[test]
+    fn no_route_shows_a_value_of_a_row_without_the_token() {
+        let (server, cache, _orders) = serve_with(&plan("127.0.0.1:0", Some("secret")));
+        let wants_values = format!("{}: 1\r\n", crate::admin::WANTS_VALUES_HEADER);
+        assert_eq!(ask_with(&server, "GET", "/status", &wants_values).0, 200, "it has no rows");
+        let mut held = condition(Status::Degraded, "circuit_open", 1);
+        held.detail = "hush".to_owned();
+        let mut routed = capture("shop", held);
+        routed.destinations[0].topic = crate::batch::TopicName::new("customers", "hush");
+        let mut report = shard(0, 2, Vec::new());
+        report.routed = vec![routed];
+        cache.reconfigure(info_of(1, &[], &["shop"]));
+        cache.update(vec![report], Vec::new());
+        let destinations = "/connectors/shop/destinations";
+        for path in ["/status", "/readyz", "/connectors", "/connectors/shop", destinations] {
+            let (status, _, whole) = ask_with(&server, "GET", path, TOKEN);
+            assert!(whole.contains("hush"), "{path}: {whole}");
+            for header in ["", "authorization: Bearer wrong\r\n"] {
+                let (anonymous_status, _, body) = ask_with(&server, "GET", path, header);
+                assert_eq!(anonymous_status, status, "{path}");
+                assert!(body.contains("circuit_open") && !body.contains("hush"), "{path}: {body}");
+            }
+            assert_eq!(ask_with(&server, "GET", path, &wants_values).0, 401, "{path}");
+        }
+        for path in ["/metrics", "/history", "/history/shop", "/livez"] {
+            assert!(!ask(&server, "GET", path).2.contains("hush"), "{path}");
+        }
     }
 
     #[test]

@@ -28,7 +28,8 @@ impl Rig {
             &format!(
                 "[http]\naddress = \"{admin}\"\n[iggy]\naddress = {iggy:?}\npassword = \"wrong\"\n\
                  [connectors]\nconfig_dir = \"connectors\"\n\
-                 [tidegate]\nadmin.token = \"t\"\nclusters.iggy.allow_untested_server = true\n"
+                 [tidegate]\nadmin.token = {ADMIN_TOKEN:?}\n\
+                 clusters.iggy.allow_untested_server = true\n"
             ),
         );
         rig.write(".env", "IGGY_CONNECTORS_IGGY_PASSWORD=iggy\n");
@@ -116,7 +117,7 @@ fn a_reload_reads_the_connector_files_and_refuses_a_new_error() {
 fn the_api_key_restarts_a_source_and_opens_no_other_command() {
     let rig = Rig::new();
     let runtime = fs::read_to_string(rig.home.path().join("runtime.toml")).expect("read");
-    let runtime = runtime.replace("admin.token = \"t\"\n", "");
+    let runtime = runtime.replace(&format!("admin.token = {ADMIN_TOKEN:?}\n"), "");
     rig.write(
         "runtime.toml",
         &runtime.replace("[http]", &format!("[http]\napi_key = {ADMIN_TOKEN:?}")),

@@ -208,7 +208,8 @@ fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitio
     rig.put("batch-1", "");
     rig.put("batch-2", "a#2 {\"x\":1,\"n\":2}\na#0 {\"n\":0}\n#0 unnamed");
     let keys = "routing.admission.on_admission_failure = \"drop\"\n\
-                transforms.delete_fields = { enabled = true, fields = [\"x\"] }";
+                transforms.delete_fields = { enabled = true, fields = [\"x\"], \
+                on_unreadable = \"pass\" }";
     let daemon = rig.scripted("polling", keys);
     rig.wait_for_calls("open 0,poll 1,commit 1,commit 1,commit 1,");
     assert!(daemon.order("/sources/p/pause").expect("an answer").0 < 300);

@@ -241,7 +241,7 @@ fn a_mapping_is_fetched_over_https_from_a_trusted_server_only() {
 fn explain_and_the_routing_tests_take_a_payload() {
     let rig = Rig::new(&format!(
         "{ROUTE}mapping.Hello = \"greetings\"\n\
-         [sources.load.transforms.delete_fields]\nfields = [\"title\"]\n\
+         [sources.load.transforms.delete_fields]\nfields = [\"title\"]\non_unreadable = \"pass\"\n\
          [[sources.load.tests]]\nrow = '{{\"title\":\"Hello\",\"n\":1.50}}'\n\
          expect = {{ topic = \"greetings\", payload = '{{\"n\":1.50}}' }}\n\
          [[sources.load.tests]]\npayload = 'text'\nexpect.reason = \"no_destination\"\n\

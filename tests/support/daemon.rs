@@ -212,7 +212,8 @@ impl Config {
 
     /// Gives the source a transform, which makes it a routed mirror.
     pub fn routed(self) -> Config {
-        let transforms: toml::Table = "delete_fields.fields = ['a']".parse().expect("TOML");
+        let delete = "delete_fields = { fields = ['a'], on_unreadable = 'pass' }";
+        let transforms: toml::Table = delete.parse().expect("TOML");
         self.without_source_key("state_interval").source("transforms", transforms)
     }
 
@@ -434,9 +435,9 @@ impl Daemon {
         }
     }
 
-    /// One GET by hand: status code and body.
+    /// One GET by hand, with the admin token: status code and body.
     pub fn get(&self, path: &str) -> io::Result<(u16, String)> {
-        self.ask("GET", path)
+        self.ask_with("GET", path, &format!("Authorization: Bearer {ADMIN_TOKEN}\r\n"), "")
     }
 
     /// One request by hand: status code and body.

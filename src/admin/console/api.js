@@ -25,7 +25,9 @@ export function parse(text) {
 export async function get(path) {
   // No other characters can be sent in a header and match.
   if (hasToken() && !/^[\t -~]+$/.test(token)) throw new Unauthorized();
-  const headers = hasToken() ? { authorization: `Bearer ${token}` } : {};
+  // With this header, the daemon asks for the token if it would otherwise withhold something.
+  const headers = { "tidegate-wants-values": "1" };
+  if (hasToken()) headers.authorization = `Bearer ${token}`;
   let response, text;
   try {
     const signal = AbortSignal.timeout(TIMEOUT_MS);

@@ -9,7 +9,7 @@ mod report;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use axum::http::header::{ACCEPT, ALLOW};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use self::host::HostSampler;
 pub(crate) use self::report::RuntimeApi;
 pub(super) use self::report::encode_metrics;
+use super::caller::{Caller, withhold};
 use super::console;
 use super::routes::{HandlerState, answer, json, send_command};
 use crate::status::admin_command::Action;
@@ -93,15 +94,30 @@ async fn banner(headers: HeaderMap) -> Response {
     answer(StatusCode::OK, "text/plain", "Connector Runtime API".into())
 }
 
-async fn sources(State(shared): Api) -> Response {
+async fn sources(State(shared): Api, Extension(caller): Extension<Caller>) -> Response {
     let view = shared.cache.overview();
-    json(StatusCode::OK, &report::connectors(&view).map(|it| it.info()).collect::<Vec<_>>())
+    let rows: Vec<Value> = report::connectors(&view).map(|it| it.info()).collect();
+    caller.reply(StatusCode::OK, &rows, |rows| {
+        rows.as_array_mut().into_iter().flatten().for_each(withhold_last_error);
+    })
 }
 
-async fn source(State(shared): Api, Path(key): Path<String>) -> Response {
+async fn source(
+    State(shared): Api,
+    Extension(caller): Extension<Caller>,
+    Path(key): Path<String>,
+) -> Response {
     let view = shared.cache.overview();
     let found = report::connectors(&view).find(|it| it.key() == key);
-    found.map_or_else(|| not_found(&key), |it| json(StatusCode::OK, &it.details()))
+    let Some(found) = found else { return not_found(&key) };
+    caller.reply(StatusCode::OK, &found.details(), withhold_last_error)
+}
+
+/// The other texts of a source in the runtime's format come from the configuration.
+fn withhold_last_error(source: &mut Value) {
+    if let Some(error) = source.get_mut("last_error") {
+        withhold(error);
+    }
 }
 
 /// Restarts the source that has `key` in Iggy.

@@ -16,6 +16,7 @@ use super::model::{Destination, History, Report, Text};
 use super::target::{AdminAddress, DaemonTarget, TOKEN_VARIABLE, TargetArgs};
 use super::transport::{self, Failure, Reply};
 use super::{Error, tls};
+use crate::admin::WANTS_VALUES_HEADER;
 use crate::cli::Exit;
 use crate::http_client::USER_AGENT;
 use crate::net::tls::Trust;
@@ -150,10 +151,12 @@ impl DaemonClient {
             .uri(format!("{base}{path}"))
             .header("accept", "application/json")
             .header("user-agent", USER_AGENT);
-        if let Ok((token, _)) = &self.target.token
-            && (body.is_some() || self.reads_need_token.get())
-        {
-            request = request.header("authorization", format!("Bearer {}", token.expose()));
+        if let Ok((token, _)) = &self.target.token {
+            request = match body.is_some() || self.reads_need_token.get() {
+                true => request.header("authorization", format!("Bearer {}", token.expose())),
+                // The daemon then asks for the token if it would otherwise withhold something.
+                false => request.header(WANTS_VALUES_HEADER, "1"),
+            };
         }
         if let Some(body) = body {
             request = request.method("POST").header("content-length", body.len());

@@ -22,10 +22,27 @@ pub(super) fn read(all: &ConnectorInput<'_>) -> Vec<(String, TreeItem)> {
         }
         // The reader reports an unknown name, and unknown keys of `route`, which Iggy lacks.
         let is_iggys = name != "route" && keys::names("transforms").contains(&name.as_str());
-        let table = if is_iggys { known(all, name, table.clone()) } else { table.clone() };
+        let mut table = if is_iggys { known(all, name, table.clone()) } else { table.clone() };
+        pass_unreadable_payloads(all, name, &mut table);
         enabled.push((name.clone(), table));
     }
     enabled
+}
+
+/// A transform that hides fields refuses an unreadable payload by default, whereas Iggy's runtime
+/// passes it. A table that uses only Iggy's keys keeps Iggy's behaviour.
+fn pass_unreadable_payloads(all: &ConnectorInput<'_>, name: &str, table: &mut TreeItem) {
+    let is_removal = matches!(name, "delete_fields" | "filter_fields");
+    let own_keys = ["on_unreadable", "paths", "keep_paths"];
+    let has_own_key = own_keys.iter().any(|key| table.get(key).is_some());
+    if !has_own_key && (is_removal || name == "update_fields") {
+        table.set("on_unreadable", "pass");
+        if is_removal {
+            let seen = "a payload that is not one JSON object passes with all its fields";
+            let expected = "on_unreadable = \"refuse\", unless the fields may reach Iggy";
+            all.findings.warn(&table.place, words(seen, expected, "set it in this table"));
+        }
+    }
 }
 
 /// `table` with only the keys of `described` in `keys.toml`, and likewise the tables in its lists.

@@ -166,10 +166,11 @@ pub(super) fn read(
                 let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
                 if let Some((mut delivery, source)) = read(&table).filter(|_| named) {
                     delivery.update_rules();
-                    let plan =
+                    let mut plan =
                         RoutedPlan { kind, delivery: Arc::new(delivery), source, import_state };
-                    super::transforms::lint::warn(&section, &plan);
+                    super::transforms::lint::check(&section, &plan);
                     rules::lint::check(&section, &plan);
+                    super::transforms::old_row::cover(&mut plan);
                     let path = section.path().to_owned();
                     let at = section.at();
                     sources.routed.push(LocatedRouted { plan, path, at });

@@ -1,6 +1,8 @@
 //! Reads the settings of the transforms that edit the fields of a JSON payload, such as
 //! `add_fields`, `update_fields` and `filter_fields`.
 
+use std::slice;
+
 use regex::Regex;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -19,6 +21,8 @@ pub(crate) struct FieldTransform {
     pub edit: Edit,
     /// `on_unreadable = "refuse"`.
     pub refuses: bool,
+    /// Whether it removes fields, or may mask one by overwriting it.
+    pub hides: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -58,12 +62,37 @@ impl ObjectEdit {
 
     /// Whether it may overwrite a field, at any depth.
     pub fn masks(&self) -> bool {
-        let masks = |assignment: &Assignment| assignment.condition != FieldCondition::KeyNotExists;
-        self.assignments.iter().any(masks) || self.nested.iter().any(|nested| nested.edit.masks())
+        self.assignments.iter().any(Assignment::masks)
+            || self.nested.iter().any(|nested| nested.edit.masks())
+    }
+
+    /// Also deletes and masks the fields that `model` does. This never adds a field to a payload.
+    pub(super) fn hide_like(&mut self, model: &ObjectEdit) {
+        self.deleted.extend_from_slice(&model.deleted);
+        let masks = model.assignments.iter().filter(|it| it.masks());
+        self.assignments.extend(masks.map(|it| it.mask_for(&it.key)));
+        for nested in &model.nested {
+            self.at(slice::from_ref(&nested.key)).hide_like(&nested.edit);
+        }
+    }
+
+    /// A name such as `"customer.email"` may be meant as a path, so this hides the nested field as
+    /// well as the top-level field with that name.
+    fn hide_dotted_names(&mut self) {
+        for name in self.deleted.clone() {
+            if let Some((parents, key)) = split_dotted(&name) {
+                self.at(&parents).deleted.push(key.to_owned());
+            }
+        }
+        for assignment in self.assignments.clone().iter().filter(|it| it.masks()) {
+            if let Some((parents, key)) = split_dotted(&assignment.key) {
+                self.at(&parents).assignments.push(assignment.mask_for(key));
+            }
+        }
     }
 
     /// The edit of the object that these keys lead to, which is added if it is new.
-    fn at(&mut self, keys: &[String]) -> &mut ObjectEdit {
+    pub(super) fn at(&mut self, keys: &[String]) -> &mut ObjectEdit {
         let Some((key, rest)) = keys.split_first() else { return self };
         let known = self.nested.iter().position(|it| it.key == *key);
         let index = known.unwrap_or(self.nested.len());
@@ -85,6 +114,23 @@ pub(crate) struct Assignment {
     pub json_key: String,
     pub value: FieldValue,
     pub condition: FieldCondition,
+}
+
+impl Assignment {
+    /// Whether it may overwrite a field.
+    pub(super) fn masks(&self) -> bool {
+        self.condition != FieldCondition::KeyNotExists
+    }
+
+    /// An assignment that overwrites the field `key` with the same value, if that field exists.
+    pub(super) fn mask_for(&self, key: &str) -> Assignment {
+        Assignment {
+            key: key.to_owned(),
+            json_key: json::quote(key) + ":",
+            value: self.value.clone(),
+            condition: FieldCondition::KeyExists,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -200,10 +246,11 @@ pub(super) fn read_delete(table: &Section<'_>) -> Option<Transform> {
         let advice = "add fields = [\"password\"], or paths = [\"customer.email\"]";
         table.require("fields", "the names of the fields", advice)?;
     }
-    let deleted = read_names(table, "fields", "paths");
+    let deleted = read_names(table, "fields");
     let paths = path::read_list(table, "paths");
     let mut edit = ObjectEdit { deleted, ..ObjectEdit::default() };
     let has_names = !edit.deleted.is_empty();
+    edit.hide_dotted_names();
     for mut path in paths? {
         let name = path.pop()?;
         edit.at(&path).deleted.push(name);
@@ -237,10 +284,13 @@ pub(super) fn read_filter(table: &Section<'_>) -> Option<Transform> {
     let patterns = table.table_array("patterns", example).unwrap_or_default();
     let paths = path::read_list(table, "keep_paths");
     let filter = FieldFilter {
-        keep_fields: read_names(table, "keep_fields", "keep_paths"),
+        keep_fields: read_names(table, "keep_fields"),
         is_inverted: !table.boolean_or("include_matching", true),
         patterns: read_all(&patterns, read_pattern)?,
     };
+    for name in &filter.keep_fields {
+        warn_of_dot(table, ("keep_fields", "keep_paths"), name);
+    }
     let has_names = !filter.keep_fields.is_empty() || !patterns.is_empty();
     let paths = paths?;
     let filter = (has_names || !paths.is_empty()).then_some(filter);
@@ -257,21 +307,31 @@ fn of_payload(edit: ObjectEdit, has_names: bool) -> Edit {
     if has_names { Edit::Object(edit) } else { Edit::Objects(edit) }
 }
 
-/// Reads `on_unreadable`, whose default depends on whether the table has the key `paths`.
+/// Reads `on_unreadable`. A transform refuses by default if it hides fields, or if its table has
+/// the key `paths`.
 fn finish(table: &Section<'_>, (name, paths): (&'static str, &str), edit: Edit) -> Transform {
+    let hides = match (name, &edit) {
+        ("update_fields", Edit::Object(edit) | Edit::Objects(edit)) => edit.masks(),
+        _ => matches!(name, "delete_fields" | "filter_fields"),
+    };
     let choices = [("pass", false), ("refuse", true)];
-    let (word, usual) = choices[usize::from(table.has(paths))];
+    let (word, usual) = choices[usize::from(hides || table.has(paths))];
     table.record_default("on_unreadable", word);
     let refuses = table.choice("on_unreadable", &choices).unwrap_or(usual);
-    Transform::Fields(FieldTransform { name, edit, refuses })
+    Transform::Fields(FieldTransform { name, edit, refuses, hides })
 }
 
-/// The literal names under `key`, which may be absent. `paths` is the key for nested ones.
-fn read_names(table: &Section<'_>, key: &str, paths: &str) -> Vec<String> {
+/// The literal names under `key`, which may be absent.
+fn read_names(table: &Section<'_>, key: &str) -> Vec<String> {
     let names = table.texts(key, &format!("write {key} = [\"name\"]")).unwrap_or_default();
-    let names: Vec<String> = names.into_iter().map(|(_, name)| name.value).collect();
-    names.iter().for_each(|name| warn_of_dot(table, (key, paths), name));
-    names
+    names.into_iter().map(|(_, name)| name.value).collect()
+}
+
+/// The outer keys and the last key of `name`, if it can be read as the path of a nested field.
+fn split_dotted(name: &str) -> Option<(Vec<String>, &str)> {
+    let (parents, key) = name.rsplit_once('.')?;
+    let parents: Vec<String> = parents.split('.').map(str::to_owned).collect();
+    (parents.len() < path::MAX_KEYS).then_some((parents, key))
 }
 
 fn warn_of_dot(table: &Section<'_>, (key, paths): (&str, &str), name: &str) {
@@ -291,19 +351,22 @@ fn read_assignments(table: &Section<'_>, name: &'static str, described: &str) ->
     if !table.has("paths") {
         table.require("fields", "the fields to set", example)?;
     }
+    let is_update = name == "update_fields";
     let [fields, paths] = ["fields", "paths"].map(|list| {
         read_all(table.table_array(list, example).unwrap_or_default(), |entry| {
             entry.refuse_unknown(described);
             entry.require("key", "the name of the field", example);
             entry.require("value", "value.static or value.computed", example);
-            if described == "updated_field" {
+            if is_update {
                 entry.record_default("condition", "always");
             }
             let condition = entry.choice("condition", CONDITIONS).unwrap_or(FieldCondition::Always);
             let path = match list {
                 "paths" => path::read(&entry, "key"),
                 _ => entry.text("key").map(|key| {
-                    warn_of_dot(&entry, ("key", "paths"), &key.value);
+                    if !is_update || condition == FieldCondition::KeyNotExists {
+                        warn_of_dot(&entry, ("key", "paths"), &key.value);
+                    }
                     vec![key.value]
                 }),
             };
@@ -313,10 +376,13 @@ fn read_assignments(table: &Section<'_>, name: &'static str, described: &str) ->
             Some((path, Assignment { json_key: json::quote(&key) + ":", key, value, condition }))
         })
     });
-    let fields = fields?;
-    let mut edit = ObjectEdit::default();
-    let has_names = !fields.is_empty();
-    for (parents, assignment) in fields.into_iter().chain(paths?) {
+    let assignments = fields?.into_iter().map(|(_, assignment)| assignment).collect();
+    let mut edit = ObjectEdit { assignments, ..ObjectEdit::default() };
+    let has_names = !edit.assignments.is_empty();
+    if is_update {
+        edit.hide_dotted_names();
+    }
+    for (parents, assignment) in paths? {
         edit.at(&parents).assignments.push(assignment);
     }
     Some(finish(table, (name, "paths"), of_payload(edit, has_names)))

@@ -1,8 +1,8 @@
-//! Warns about transforms that are valid but probably do not do what the user wants. Examples are a
-//! transform that names a field which no message can have, and one that removes a field from a row
-//! but leaves it in the row's old values.
+//! Finds transforms that probably do not do what the user wants, such as one that names a field
+//! which no message can have. That is an error if the transform hides fields, because the values
+//! would reach Iggy, and otherwise a warning.
 
-use super::fields::{Edit, FieldTransform, TextPattern};
+use super::fields::{Edit, FieldTransform};
 use super::route::Selector;
 use super::{Transform, path};
 use crate::config::reader::{Section, list, short, words};
@@ -15,50 +15,24 @@ const RECORD_KEYS: [&str; 6] =
 const DEBEZIUM_KEYS: [&str; 8] =
     ["before", "after", "source", "transaction", "op", "ts_ms", "ts_us", "ts_ns"];
 
-/// Every warning about the transforms of the source `section`.
-pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
+/// Every finding about the transforms of the source `section`.
+pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
-    let has_messages = plan.capture().is_some_and(|it| !it.message_prefixes.is_empty());
-    let is_debezium = plan.delivery.dialect == Dialect::Debezium;
     // The top-level keys that the next transform sees, while they are known.
     let mut keys = record_keys(plan);
-    // Whether the next transform always sees a JSON object.
-    let is_row = plan.rows().is_some_and(|it| !matches!(it.envelope, EnvelopePlan::Column { .. }));
-    let mut is_object = is_row && !has_messages;
     let mut previous: Option<&Transform> = None;
     for transform in &plan.delivery.transforms {
         let Some(table) = tables.peek_table(transform.name()) else { continue };
         match transform {
-            Transform::Fields(fields) if !is_object => warn_of_passing(&table, fields),
             Transform::Split(path) if path.is_empty() => warn_of_order(&table, previous),
             _ => warn_of_selectors(&table, transform, plan),
         }
-        if keys.is_some() && plan.capture().is_some() {
-            let images = if is_debezium { ["after", "before"] } else { ["data", "old_data"] };
-            warn_of_old_row(&table, transform, images);
-        }
-        if let Some(known) = &keys
-            && let (key, names) = named_fields(&table, transform)
-            && let Some(name) = names.iter().find(|name| !known.contains(name))
-        {
-            let seen = format!("the record envelope has no key {:?}", short(name));
-            let advice = match transform {
-                _ if is_debezium => "the columns are under after and before",
-                Transform::Fields(_) => {
-                    "the columns are under data: write the path \"data.<column>\", set \
-                     envelope = \"flat\", or unwrap data first"
-                }
-                _ => "the columns are under data: write \"data.<column>\"",
-            };
-            table.warn(key, words(seen, format!("one of {}", list(known)), advice));
+        if let Some(known) = &keys {
+            check_record_keys(&table, transform, known, plan.delivery.dialect);
         }
         match transform {
             Transform::Split(_)
-            | Transform::Fields(FieldTransform { edit: Edit::Unwrap(_), .. }) => {
-                // The row in an envelope is an object too.
-                let is_of_row = matches!(named_fields(&table, transform).1[..], ["data" | "after"]);
-                is_object &= keys.take().is_some() && is_of_row && table.has("field");
-            }
+            | Transform::Fields(FieldTransform { edit: Edit::Unwrap(_), .. }) => keys = None,
             Transform::Fields(FieldTransform {
                 edit: Edit::Object(edit) | Edit::Objects(edit),
                 ..
@@ -87,30 +61,48 @@ pub(in crate::config) fn record_keys(plan: &RoutedPlan) -> Option<Vec<&'static s
     })
 }
 
-fn warn_of_passing(table: &Section<'_>, transform: &FieldTransform) {
-    if !transform.refuses && matches!(transform.name, "delete_fields" | "filter_fields") {
-        let seen = "a payload that is not one JSON object passes with all its fields";
-        let expected = "on_unreadable = \"refuse\", unless the fields may reach Iggy";
-        let advice = "set it; put [transforms.split] first if the payloads are arrays";
-        table.warn("on_unreadable", words(seen, expected, advice));
+/// Reports a transform that looks for a field which is not among the `known` keys of the record.
+fn check_record_keys(table: &Section<'_>, transform: &Transform, known: &[&str], dialect: Dialect) {
+    let advice = match transform {
+        _ if dialect == Dialect::Debezium => "the columns are under after and before",
+        Transform::Fields(_) => {
+            "the columns are under data: write the path \"data.<column>\", set \
+             envelope = \"flat\", or unwrap data first"
+        }
+        _ => "the columns are under data: write \"data.<column>\"",
+    };
+    let expected = format!("one of {}", list(known));
+    let (key, names) = named_fields(table, transform);
+    if let Some(missing) = missing_hidden_key(transform, known) {
+        let seen = format!("it can never match, because the record envelope has no key {missing}");
+        let or_add = match transform.is_removal() {
+            true => "",
+            false => "; to append a field, use add_fields",
+        };
+        table.fail(key, words(seen, expected, format!("{advice}{or_add}")));
+    } else if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        let seen = format!("the record envelope has no key {:?}", short(name));
+        table.warn(key, words(seen, expected, advice));
     }
 }
 
-/// The envelope of an update or a delete has the row's earlier values too.
-fn warn_of_old_row(table: &Section<'_>, transform: &Transform, [new, old]: [&str; 2]) {
-    let Transform::Fields(FieldTransform { edit, .. }) = transform else { return };
-    let (Edit::Object(edit) | Edit::Objects(edit)) = edit else { return };
-    let [of_new, of_old] = [new, old].map(|key| {
-        let nested = edit.nested.iter().find(|it| it.key == key);
-        nested.map(|it| it.edit.deleted.clone()).unwrap_or_default()
-    });
-    if !edit.deleted.iter().any(|it| it == old)
-        && let Some(name) = of_new.into_iter().find(|name| !of_old.contains(name))
-    {
-        let seen = format!("an update or a delete can still have {:?} in {old}", short(&name));
-        let advice = format!("add the path \"{old}.{}\"", short(&name));
-        table.warn("paths", words(seen, "the column in both rows", advice));
+/// Describes the first top-level key by which `transform` hides fields, and which is not `known`.
+fn missing_hidden_key(transform: &Transform, known: &[&str]) -> Option<String> {
+    let Transform::Fields(FieldTransform { edit, hides: true, .. }) = transform else {
+        return None;
+    };
+    let (Edit::Object(edit) | Edit::Objects(edit)) = edit else { return None };
+    let masked = edit.assignments.iter().filter(|it| it.masks()).map(|it| &it.key);
+    let nested = edit.nested.iter().filter(|it| transform.is_removal() || it.edit.masks());
+    let kept = edit.filter.iter().flat_map(|filter| &filter.keep_fields);
+    let mut names = masked.chain(&edit.deleted).chain(kept).chain(nested.map(|it| &it.key));
+    if let Some(name) = names.find(|name| !known.contains(&name.as_str())) {
+        return Some(format!("{:?}", short(name)));
     }
+    let patterns = edit.filter.iter().flat_map(|filter| &filter.patterns);
+    let mut key_patterns = patterns.filter_map(|pattern| pattern.key.as_ref());
+    let is_unmatched = key_patterns.any(|pattern| !known.iter().any(|key| pattern.matches(key)));
+    is_unmatched.then(|| "that fits one of its key patterns".to_owned())
 }
 
 /// `table` splits a top-level array, in which the `previous` transform may have sought a field.
@@ -152,7 +144,7 @@ fn warn_of_selectors(table: &Section<'_>, transform: &Transform, plan: &RoutedPl
     }
 }
 
-/// The top-level fields that a transform expects to find, and the key that names them.
+/// The top-level fields that a transform reads or sets, and the key that names its fields.
 fn named_fields<'a>(table: &Section<'_>, transform: &'a Transform) -> (&'static str, Vec<&'a str>) {
     let first = |path: &'a [String]| path.first().map(String::as_str);
     let names = match transform {
@@ -173,16 +165,9 @@ fn named_fields<'a>(table: &Section<'_>, transform: &'a Transform) -> (&'static 
         Transform::Fields(FieldTransform {
             edit: Edit::Object(it) | Edit::Objects(it), ..
         }) => {
-            let patterns = it.filter.iter().flat_map(|filter| &filter.patterns);
-            let exact = patterns.filter_map(|pattern| match &pattern.key {
-                Some(TextPattern::Exact(name)) => Some(name),
-                _ => None,
-            });
-            let kept = it.filter.iter().flat_map(|filter| &filter.keep_fields);
             let set = it.assignments.iter().map(|it| &it.key);
             let nested = it.nested.iter().map(|it| &it.key);
-            let all = set.chain(&it.deleted).chain(kept).chain(exact).chain(nested);
-            all.map(String::as_str).collect()
+            set.chain(nested).map(String::as_str).collect()
         }
     };
     let keys = ["topic_field", "partition_key_field", "fields", "field", "keep_fields", "patterns"];

@@ -4,13 +4,14 @@
 //! [`route`] reads the transform that chooses the destination, and [`mapping`] reads the document
 //! behind its `mapping_url`. [`fields`] reads the transforms that edit a JSON object, which have
 //! the same keys as in Iggy's connectors. [`json`] turns their TOML values into JSON, and [`path`]
-//! reads the paths of nested fields.
+//! reads the paths of nested fields. [`old_row`] hides a column in both rows of a captured change.
 
 pub(super) mod encode;
 pub(super) mod fields;
 pub(super) mod json;
 pub(super) mod lint;
 pub(super) mod mapping;
+pub(super) mod old_row;
 pub(super) mod path;
 pub(super) mod route;
 #[cfg(test)]
@@ -18,7 +19,7 @@ mod tests;
 pub(super) mod value_template;
 
 use self::encode::PayloadEncoding;
-use self::fields::{Edit, FieldTransform};
+use self::fields::FieldTransform;
 use self::route::{RouteTransform, Selector};
 use super::reader::Section;
 use super::rules::read::has_rules;
@@ -56,14 +57,7 @@ impl Transform {
 
     /// Whether it removes fields, or may mask one by overwriting it.
     pub fn hides_fields(&self) -> bool {
-        match self {
-            Transform::Fields(FieldTransform {
-                name: "update_fields",
-                edit: Edit::Object(edit) | Edit::Objects(edit),
-                ..
-            }) => edit.masks(),
-            _ => self.is_removal(),
-        }
+        matches!(self, Transform::Fields(fields) if fields.hides)
     }
 
     /// What chooses the destination, and what gives the partition key.

@@ -211,7 +211,7 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
         warnings.iter().map(|it| it.seen.clone()).collect::<String>()
     };
     let delete = format!("{CAPTURE}{BOUND}transforms.delete_fields.fields = [\"ssn\"]\n");
-    assert!(warned(&delete).contains("no key \"ssn\""));
+    assert_one_error(&delete, "no key \"ssn\"");
     assert_eq!(warned(&format!("{delete}envelope = \"flat\"")), "");
     let unwrap = format!("transforms.unwrap_envelope.field = \"data\"\n{delete}");
     assert!(warned(&unwrap).contains("a DELETE does not name its row"));
@@ -225,7 +225,7 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let follow = "routing.on_row_moved = 'delete_old'\n";
     assert_eq!(warned(&format!("{CAPTURE}{follow}{}", route("data.kind"))), "");
     let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");
-    assert!(warned(&paths("'data.ssn'")).contains("\"ssn\" in old_data"));
+    assert_eq!(warned(&paths("'data.ssn'")), "");
     assert_eq!(warned(&paths("'data.ssn', 'old_data.ssn'")), "");
     let key = "transforms.route.partition_key_header = 'p'";
     let file = format!("kind = 'file'\npaths = ['/a']\n{BOUND}{key}\n");
@@ -237,12 +237,26 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
 }
 
 #[test]
-fn what_can_let_a_field_through_is_warned_of() {
+fn a_transform_that_hides_and_can_never_match_is_an_error() {
+    let capture = |transform: &str| format!("{CAPTURE}{BOUND}transforms.{transform}");
+    for transform in [
+        "delete_fields.paths = ['after.card']",
+        "filter_fields.keep_fields = ['data', 'id']",
+        "filter_fields.patterns = [{ key_pattern.contains = 'card' }]",
+        "update_fields.fields = [{ key = 'card', value.static = 0 }]",
+    ] {
+        assert_one_error(&capture(transform), "it can never match");
+    }
+    let add = "{ key = 'region', value.static = 0, condition = 'key_not_exists' }";
+    plan(&capture(&format!("update_fields.fields = [{add}]")));
+}
+
+#[test]
+fn a_transform_that_probably_misses_its_field_is_warned_of() {
     let refuse = "delete_fields.on_unreadable = \"refuse\"\n";
     for (keys, expected) in [
-        ("delete_fields.fields = [\"a\"]".to_owned(), "passes with all its fields"),
-        ("filter_fields.keep_fields = [\"a\"]".to_owned(), "passes with all its fields"),
-        (format!("{refuse}delete_fields.fields = [\"a.b\"]"), "\"a.b\" names a top-level field"),
+        ("delete_fields.fields = [\"a\", \"a.b\"]".to_owned(), ""),
+        ("filter_fields.keep_fields = [\"a.b\"]".to_owned(), "\"a.b\" names a top-level field"),
         (format!("{refuse}delete_fields.fields = [\"a\"]\nsplit = {{}}"), "sees the whole array"),
         ("route.partition_key_header = \"h\"".to_owned(), "have no headers"),
         ("split = {}\ndelete_fields.paths = [\"a.b\"]".to_owned(), ""),

@@ -15,7 +15,9 @@ use twox_hash::XxHash3_64;
 
 use super::{BoundRoute, Columns};
 use crate::batch::TopicName;
-use crate::config::{Config, DeliveryPlan, KeyEncoding, SystemSecrets};
+use crate::config::{
+    Config, DeliveryPlan, Edit, FieldTransform, KeyEncoding, SystemSecrets, Transform,
+};
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer};
 use crate::fanout::group::Content;
 use crate::fanout::naming::of_boolean;
@@ -146,10 +148,24 @@ fn configuration(rng: &mut Rng, has_tables: bool) -> (String, Arc<DeliveryPlan>)
         text += &(transforms.concat() + &admission(rng));
         // The text is part of the hashed transcript, so the webhook's token is only in this copy.
         let with_token = text.replace("kind = 'http'\n", "kind = 'http'\ntoken = 't'\n");
-        if let Ok(mut config) = Config::parse(&with_token, "t.toml", &SystemSecrets) {
-            return (text, config.routed.remove(0).delivery);
+        let parsed_text = with_token.replace("fields = ['kind']", STAND_IN_FOR_KIND);
+        if let Ok(mut config) = Config::parse(&parsed_text, "t.toml", &SystemSecrets) {
+            return (text, with_kind_deleted(config.routed.remove(0).delivery));
         }
     }
+}
+
+/// A capture may not delete the field `kind`, because its record has none. An [`Event`] does have
+/// it, so the configuration names a key of the record, which [`with_kind_deleted`] replaces.
+const STAND_IN_FOR_KIND: &str = "fields = ['timestamp']\non_unreadable = 'pass'";
+
+fn with_kind_deleted(mut plan: Arc<DeliveryPlan>) -> Arc<DeliveryPlan> {
+    for transform in &mut Arc::make_mut(&mut plan).transforms {
+        if let Transform::Fields(FieldTransform { edit: Edit::Object(edit), .. }) = transform {
+            edit.deleted = vec!["kind".to_owned()];
+        }
+    }
+    plan
 }
 
 /// A row or a request. Its payload is its columns as JSON, unless it is plain text.

@@ -27,6 +27,8 @@ pub(super) struct FieldEditor<'s> {
     pub message_id_and_origin_us: (u128, u64),
     /// The size of the original payload, in bytes, against which growth is limited.
     pub original_payload_len: usize,
+    /// Whether the transform removes or masks fields.
+    pub hides: bool,
 }
 
 impl FieldEditor<'_> {
@@ -69,9 +71,9 @@ impl FieldEditor<'_> {
         let change = match json_type_of(json) {
             JsonType::Object => self.edit_object(edit, json, arrays, out),
             JsonType::Array => self.edit_array(edit, json, arrays, out),
-            // The string contains JSON, which may include a field that must be deleted. Report it
+            // The string contains JSON, which may include a field that must be hidden. Report it
             // instead of letting it pass.
-            _ if is_json_in_string(json) && edit.filter.is_none() && !edit.assigns() => {
+            _ if self.hides && edit.filter.is_none() && is_json_in_string(json) => {
                 Err(ScanError::Encoded)
             }
             _ => Ok(change_of_unnamed_field(edit)),

@@ -336,18 +336,14 @@ impl Transforms {
         decisions.unreadable_but_passed.get_or_insert(UnreadablePayload::new(transform, cause));
     }
 
-    /// Whether a transform may remove this column of a row.
-    fn may_remove_column(&self, column: &str) -> bool {
-        self.plan.transforms.iter().any(|transform| {
-            let Transform::Fields(FieldTransform { edit, .. }) = transform else { return false };
-            matches!(edit, Edit::Object(object) | Edit::Objects(object)
-                if fields::may_remove_column(object, column))
-        })
+    /// Whether a transform may remove or mask this column of a row.
+    fn hides_column(&self, column: &str) -> bool {
+        hides_column(&self.plan.transforms, column)
     }
 }
 
 /// Decides whether a payload that the transform `failed` cannot read is refused, and by which
-/// transform. After a failed split or unwrap, a later transform that removes fields would look for
+/// transform. After a failed split or unwrap, a later transform that hides fields would look for
 /// them in the wrong place, so its `on_unreadable` applies too.
 pub(super) fn refusal_for_unreadable(
     plan: &DeliveryPlan,
@@ -366,8 +362,8 @@ pub(super) fn refusal_for_unreadable(
         _ => return None,
     };
     let mut later = plan.transforms.iter().skip_while(|other| !is_failed(other));
-    let removal = later.find(|&other| other.is_removal() && refuses(other))?;
-    Some(UnreadablePayload::new(removal, cause))
+    let hiding = later.find(|&other| other.hides_fields() && refuses(other))?;
+    Some(UnreadablePayload::new(hiding, cause))
 }
 
 /// Whether one of these transforms may remove or overwrite the column with this name in a payload.
@@ -428,6 +424,7 @@ fn apply_field_transform(
         spare_object_buffers: &mut scratch.spare_object_buffers,
         message_id_and_origin_us: identity,
         original_payload_len: payload.len(),
+        hides: transform.hides,
     };
     let change = editor.edit_payload(&transform.edit, payload, &mut out);
     if change == Ok(ValueChange::Replace) {

@@ -424,12 +424,12 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         &array_payload.unwrap_or_default()[range.unwrap_or_default()]
     }
 
-    /// The row's key without the columns that the transforms remove, or `None` if they remove none.
+    /// The row's key without the columns that the transforms hide, or `None` if they hide none.
     /// This matters with `REPLICA IDENTITY FULL`, where every column is in the key.
     fn key_without_removed_columns(&self) -> Option<String> {
         let transforms = self.route.transforms.as_ref().filter(|it| it.plan.has_tables)?;
         let key = String::from_utf8_lossy(&self.source_message.key()).into_owned();
-        let rest = json_without_members(&key, |name| transforms.may_remove_column(name));
+        let rest = json_without_members(&key, |name| transforms.hides_column(name));
         (rest != key).then_some(rest)
     }
 
@@ -445,8 +445,7 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
             return format!("a payload that {} refuses: {}", why.transform_name, why.cause);
         }
         let BoundRoute { rules, table, transforms, .. } = self.route;
-        let is_removed =
-            |name: &str| transforms.as_ref().is_some_and(|it| it.may_remove_column(name));
+        let is_removed = |name: &str| transforms.as_ref().is_some_and(|it| it.hides_column(name));
         let columns = match table.routing_columns().find(|(_, name)| is_removed(name)) {
             Some((_, name)) => format!("a value of {name} that a transform removes"),
             None => table.describe(&self.source_message),

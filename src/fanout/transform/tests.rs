@@ -1,5 +1,6 @@
 //! The transforms, by example and against `serde_json`.
 
+mod hidden;
 mod nested;
 mod senders;
 mod values;
@@ -196,7 +197,7 @@ fn edits_keep_the_order_the_digits_and_the_bytes_of_other_fields() {
     for (lines, expected) in [
         ("delete_fields.fields = [\"a\", \"y.0\"]", format!("{{{kept}}}")),
         ("delete_fields.fields = [\"absent\"]", payload.clone()),
-        ("filter_fields = {}", payload.clone()),
+        ("filter_fields.patterns = []", payload.clone()),
         ("filter_fields.keep_fields = [\"i\", \"big\", \"y\", \"z\"]", format!("{{{kept}}}")),
         ("unwrap_envelope.field = \"y\"", r#"[ 1.0, "\/" ]"#.to_owned()),
         ("unwrap_envelope.field = \"absent\"", payload.clone()),
@@ -206,7 +207,8 @@ fn edits_keep_the_order_the_digits_and_the_bytes_of_other_fields() {
             format!(r#"{{{kept},"a": 3,"b\"":4}}"#),
         ),
     ] {
-        let mut rig = Rig::new(lines);
+        let (name, _) = lines.split_once('.').unwrap();
+        let mut rig = Rig::new(&format!("{lines}\n{name}.on_unreadable = 'pass'"));
         assert_eq!(rig.edit(&payload), expected, "{lines}");
         for other in [r#"[{"a":1}]"#, "\"a\"", "7", "text", r#"{"a":1,}"#, r#"{"a":1}{}"#] {
             assert_eq!(rig.edit(other), other, "{lines}");
@@ -323,7 +325,7 @@ fn a_message_too_large_to_route_follows_the_admission_policy() {
 #[test]
 fn a_list_is_admitted_and_written_as_its_messages_would_be_one_by_one() {
     let list = [Bytes(2, br#"{"e":{"type":"a"}}"#), Bytes(4, br#"{"e":{"type":"z"}}"#)];
-    for edit in ["", "delete_fields.fields = [\"e\"]"] {
+    for edit in ["", "delete_fields = { fields = ['e'], on_unreadable = 'pass' }"] {
         let [mut all, mut each] = [(); 2].map(|()| Rig::new(&format!("{ROUTE}{edit}")));
         let mut batch = BatchWriter::new(&mut all.producer, usize::MAX, false);
         let with_text = list.into_iter().chain([Bytes(6, b"text")]);
@@ -366,7 +368,7 @@ type Model = (&'static str, fn(&mut Value));
 const MODELS: [Model; 6] = [
     (ROUTE, |_| {}),
     ("unwrap_envelope.field = \"d\"\n", |value| *value = value.get("d").unwrap_or(value).clone()),
-    ("delete_fields.fields = [\"type\", \"\\\"}\"]\n", |value| {
+    ("delete_fields = { fields = ['type', '\"}'], on_unreadable = 'pass' }\n", |value| {
         value
             .as_object_mut()
             .into_iter()
@@ -376,7 +378,7 @@ const MODELS: [Model; 6] = [
         value.as_object_mut().map(|object| object.insert("k".into(), json!([1])));
     }),
     (
-        "update_fields.fields = [\
+        "update_fields.on_unreadable = 'pass'\nupdate_fields.fields = [\
          { key = \"type\", value.static = 1, condition = \"key_exists\" },\
          { key = \"e\", value.static.type = \"z\", condition = \"key_not_exists\" }]\n",
         |value| {
@@ -387,7 +389,8 @@ const MODELS: [Model; 6] = [
     ),
     (
         "filter_fields = { keep_fields = [\"d\"], include_matching = false, patterns = \
-         [{ value_pattern = \"is_string\" }, { value_pattern.less_than = 0 }] }\n",
+         [{ value_pattern = \"is_string\" }, { value_pattern.less_than = 0 }], \
+         on_unreadable = 'pass' }\n",
         |value| {
             let matches = |it: &Value| it.is_string() || it.as_f64().is_some_and(|n| n < 0.0);
             value
@@ -486,7 +489,7 @@ fn an_update_hides_a_field_with_any_value_unless_it_only_adds() {
 
 #[test]
 fn unparsed_payloads_are_logged_ever_more_rarely() {
-    let mut rig = Rig::new("delete_fields.fields = [\"ssn\"]");
+    let mut rig = Rig::new("delete_fields = { fields = ['ssn'], on_unreadable = 'pass' }");
     let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
     for id in 1..=99 {
         let Ok(()) = batch.append(&rig.route, Bytes(id, b"{\"ssn\":1,}"));

@@ -6,10 +6,12 @@ use serde_json::{Value, json};
 use tidegate::internals::STATUS_SCHEMA;
 
 use super::MARKUP;
-use super::browser::Browser;
+use super::browser::{Browser, ENTER};
 use crate::support::schema::violations;
 use crate::support::stage::limit;
-use crate::support::{Config, Daemon, Etcd, Home, Pair, Workload, eventually, unique_topic, when};
+use crate::support::{
+    ADMIN_TOKEN, Config, Daemon, Etcd, Home, Pair, Workload, eventually, unique_topic, when,
+};
 
 const PARTITIONS: u32 = 6;
 /// In each partition.
@@ -103,6 +105,8 @@ fn waits_for_both(home: &Home, other: &Home) {
 
 fn shows_the_group(browser: &Browser, home: &Home, topic: &str) {
     browser.open(&format!("http://{}/console", home.admin()));
+    browser.shows("#login", "token");
+    browser.press("#token", &format!("{ADMIN_TOKEN}{ENTER}"));
     browser.shows("#group", "Lease held");
     browser.shows("#group .members", MARKUP);
     browser.shows("#owners", topic);

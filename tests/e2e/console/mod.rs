@@ -90,7 +90,7 @@ fn prepare(brokers: &Loopbacks, home: &Home) {
     let config = Config::new(&brokers.pair).topic(&topic).source("commit_failure_threshold", 2);
     let config = config.source("sync_consumer_offsets", true).source("topic_lag_metrics", 5);
     let config = config.source("consumer_offsets_interval", "200ms");
-    // Only off loopback does reading need the token.
+    // Off loopback, every read needs the token.
     let exposed = format!("\"0.0.0.0:{}\"", home.admin().port());
     let mirror = config.text(home).replace(&format!("\"{}\"", home.admin()), &exposed);
     let text = format!(

@@ -132,7 +132,7 @@ fn routed(mapping: &str, edit: &str, on_missing: &str) -> String {
 fn a_message_without_a_destination_is_replayed_once_the_mapping_has_it() {
     let edits = [
         ("unwrap_envelope]\nfield = 'data'", "1", true),
-        ("delete_fields]\nfields = ['type']", r#"{"data":1}"#, false),
+        ("delete_fields]\nfields = ['type']\non_unreadable = 'pass'", r#"{"data":1}"#, false),
     ];
     for (edit, payload, shows_value) in edits {
         let rig = Rig::new(&routed("lamp = 'lamps'", edit, "dead_letter"));

@@ -6,7 +6,7 @@ use super::*;
 const DELETE: &str = "delete_fields.paths = [\"c.email\", [\"a.b\", \"x\"]]";
 
 /// Why the transforms refuse a payload, if they do.
-fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
+pub(super) fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
     let message = Bytes(2, payload);
     let Ok(it) =
         TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), |_, _| {});
@@ -151,7 +151,11 @@ impl SourceMessage for Row {
 
 #[test]
 fn what_names_a_row_lacks_the_columns_that_are_removed() {
-    for transform in ["delete_fields.fields = ['email']", "filter_fields.keep_fields = ['id']"] {
+    for transform in [
+        "delete_fields.fields = ['email']",
+        "filter_fields.keep_fields = ['id']",
+        "update_fields.fields = [{ key = 'email', value.static = 0 }]",
+    ] {
         let text = format!(
             "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n[sources.x]\n\
              kind = 'postgres_cdc'\nto = 'w'\nconnection = 'host=h user=u'\ntables = '*'\n\

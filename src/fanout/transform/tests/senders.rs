@@ -37,7 +37,8 @@ fn shown(lines: &str, payload: &str) -> String {
 
 #[test]
 fn the_transforms_after_a_split_see_each_element_and_those_before_it_the_whole() {
-    let each = format!("split = {{}}\n{ROUTE}delete_fields.fields = [\"e\"]");
+    let delete = "delete_fields = { fields = ['e'], on_unreadable = 'pass' }";
+    let each = format!("split = {{}}\n{ROUTE}{delete}");
     let batch = "\u{feff} [ {\"e\":{\"type\":\"a\"},\"n\":1} ,{\"e\":{\"type\":\"z\"}}, 7 ]\n";
     assert_eq!(shown(&each, batch), r#"A:{"n":1} Z:{} held:7"#);
     assert_eq!(shown(&each, "[]"), "");
