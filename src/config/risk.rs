@@ -23,6 +23,9 @@ pub(crate) enum Risk {
     NullableTrackingColumn,
     /// New rows fall below a poller's cursor, because their tracking values do not increase.
     UnorderedTrackingColumn,
+    /// The broker has a session under an MQTT source's default `client_id`, and the source has no
+    /// saved state of it.
+    ForeignSession,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
@@ -33,6 +36,7 @@ const CODES: &[(&str, Risk)] = &[
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),
+    ("foreign_session", Risk::ForeignSession),
 ];
 
 impl Risk {

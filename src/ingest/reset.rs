@@ -2,13 +2,14 @@
 //!
 //! The next start begins as a new source does, but it compares its beginning with the forgotten
 //! position, and records a gap if data between the two may be skipped. The record also keeps which
-//! columns were excluded, so that a reset cannot expose one that was renamed.
+//! columns were excluded, so that a reset cannot expose one that was renamed, and which MQTT
+//! session is the source's own.
 
 use serde::{Deserialize, Serialize};
 
 use super::postgres_poll::reset::{self as polled, ForgottenTable};
 use super::source::CheckpointFormat;
-use super::{iggy_routed, poller};
+use super::{iggy_routed, mqtt, poller};
 use crate::config::{InitialOffset, PollerUpstream, RoutedPlan, SourcePlan};
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::routed::{Checkpoint, DeliveryState, RESET_KIND, RoutedState};
@@ -34,6 +35,8 @@ pub(crate) enum ForgottenPosition {
     Time(Timestamp),
     /// The lowest of the next offsets of all partitions.
     Offset(u64),
+    /// The client id of an MQTT source's own session. It is empty if the source had none.
+    MqttSession(String),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -46,12 +49,13 @@ pub(crate) struct ResetRecord {
 }
 
 impl ResetRecord {
-    /// Whether a source of this kind has a position beyond which a new start can skip data.
+    /// Whether a source of this kind has a position beyond which a new start can skip data, or a
+    /// session that a new start would not take for its own.
     pub fn is_kept_for(plan: &RoutedPlan) -> bool {
-        use SourcePlan::{File, Poller, PostgresCdc, PostgresPoll, RoutedMirror};
+        use SourcePlan::{File, Mqtt, Poller, PostgresCdc, PostgresPoll, RoutedMirror};
         matches!(
             plan.source,
-            File(_) | Poller(_) | PostgresCdc(_) | PostgresPoll(_) | RoutedMirror(_)
+            File(_) | Mqtt(_) | Poller(_) | PostgresCdc(_) | PostgresPoll(_) | RoutedMirror(_)
         )
     }
 
@@ -77,6 +81,7 @@ impl ResetRecord {
                     SourcePlan::RoutedMirror(_) => {
                         iggy_routed::lowest_offset(saved).map(ForgottenPosition::Offset)
                     }
+                    SourcePlan::Mqtt(_) => mqtt::forgotten_session(saved),
                     _ => None,
                 };
                 (position, opaque.display.clone())

@@ -634,8 +634,8 @@ reasons! {
     /// may be missing; `detail` has the times of the gap.
     SESSION_LOST = Running "session_lost",
         "the broker has lost the session, so messages may be missing; the gap is recorded" =>
-        "to prevent another gap, turn on the broker's persistence, keep client_id, and raise \
-         session_expiry_interval above the longest outage";
+        "to prevent another gap, turn on the broker's persistence, keep client_id, and let \
+         neither session_expiry_interval nor the broker end a session within the longest outage";
     /// Within the last hour, messages have waited in [the broker's
     /// queue](../guides/mqtt.md#the-brokers-queue), which silently drops messages when it is full.
     POSSIBLE_DROPS = Running "possible_drops",
@@ -655,11 +655,25 @@ reasons! {
         "if it limits a filter, accept losses: give that filter qos = 0, and <reload>",
         "if it keeps no session, accept losses: set `clean_start = true` in [sources.<source>] \
          and <reload>";
-    /// A packet exceeds `max_packet_bytes`, and `on_admission_failure` is `error`.
+    /// A packet exceeds `max_packet_bytes`, and `on_admission_failure` is not `drop`.
     PACKET_TOO_LARGE = Error "packet_too_large",
-        "a message is larger than max_packet_bytes; the broker keeps it if its QoS is 1 or 2" =>
+        "a message is larger than max_packet_bytes; the broker keeps it" =>
         "raise max_packet_bytes in [sources.<source>] to the size of that message, and <reload>",
         "drop such messages, which loses them: <set-drop> and <reload>";
+    /// The packet of a message is not valid MQTT, and `on_admission_failure` is not `drop`.
+    PACKET_MALFORMED = Error "packet_malformed",
+        "the packet of a message cannot be decoded; the broker keeps the message" =>
+        "if a property of MQTT 5 is at fault, read without properties: set \
+         `protocol = \"mqtt311\"` in [sources.<source>] and <reload>",
+        "drop such messages, which loses them: <set-drop> and <reload>";
+    /// The broker has [a session](../guides/mqtt.md#the-session) under the default `client_id`,
+    /// and the source has no saved state of it.
+    FOREIGN_SESSION = Error "foreign_session",
+        "the session may belong to another daemon, which would lose every message that this \
+         source reads" =>
+        "give this source a client_id of its own in [sources.<source>], and <apply>",
+        "if the session is this source's, restore the state directory, or write the session's id \
+         as client_id in [sources.<source>], and <apply>";
 
     [captures]
     /// The capture checks or creates its publication and slot. If this persists, read `detail`.

@@ -60,12 +60,14 @@ pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle>
     }))
 }
 
-/// Logs in and disconnects. It leaves the broker with the sessions that it had. Blocks.
-pub(crate) fn probe(plan: &MqttPlan) -> Result<(), ProbeFailure> {
+/// Logs in and disconnects. It leaves the broker with the sessions that it had, and returns whether
+/// the login has found one. Blocks.
+pub(crate) fn probe(plan: &MqttPlan) -> Result<bool, ProbeFailure> {
     let runtime = runtime().map_err(|error| ProbeFailure::of_dial(failed(plan, &error)))?;
     let outcome = runtime.block_on(async {
-        if log_in(plan).await?.has_session || plan.clean_start {
-            return Ok(());
+        let has_session = log_in(plan).await?.has_session;
+        if has_session || plan.clean_start {
+            return Ok(has_session);
         }
         // This login has created an empty session, which a source would take for its own. The
         // second login removes it, and may fail for a limit on the rate of connections.
@@ -74,7 +76,7 @@ pub(crate) fn probe(plan: &MqttPlan) -> Result<(), ProbeFailure> {
             sleep(CLOSE_WAIT).await;
             log_in(&clean).await?;
         }
-        Ok(())
+        Ok(false)
     });
     // A lookup that has timed out may still run.
     runtime.shutdown_background();

@@ -166,11 +166,15 @@ fn an_mqtt_source_keeps_its_session_and_the_qos_of_each_filter() {
                 tls = { client_cert_file = 'c', client_key_file = 'k' }\nkeep_alive = '0s'\n";
     let expected = "broker_url = 'ssl://b.invalid'\nmax_packet_bytes = 2000000\nclient_id = 'i'\n\
                     subscriptions = [{ filter = 'a/+', qos = 2 }, { filter = 'b', qos = 0 }]\n\
-                    tls = { cert_file = 'c', key_file = 'k' }\nsession_expiry_interval = '3600s'";
+                    tls = { cert_file = 'c', key_file = 'k' }\nsession_expiry_interval = 'never'";
     assert_source(&with(&plugin("mqtt", &format!("{keys}client_id = 'i'"))), expected);
     assert!(refusal(&plugin("mqtt", keys)).contains("client_id"));
     let never = format!("{keys}client_id = 'i'\nsession_expiry_interval = 4294967295");
-    assert_source(&with(&plugin("mqtt", &never)), "session_expiry_interval = '31536000s'");
+    assert_source(&with(&plugin("mqtt", &never)), "session_expiry_interval = 'never'");
+    let hour = format!("{keys}client_id = 'i'\nsession_expiry_interval = 3600");
+    assert_source(&with(&plugin("mqtt", &hour)), "session_expiry_interval = '3600s'");
+    let clean = format!("{keys}clean_start = true");
+    assert_source(&with(&plugin("mqtt", &clean)), "client_id = 'tidegate-x'");
 }
 
 #[test]

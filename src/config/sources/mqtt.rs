@@ -22,10 +22,14 @@ use crate::config::login_files::following_files;
 use crate::config::reader::{Document, ExpandedText, Section, short, words};
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
-use crate::config::{ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination};
+use crate::config::{
+    AcceptedRisks, ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination, Risk,
+};
 use crate::secret::Secret;
 
 const MAX_SUBSCRIPTIONS: usize = 256;
+/// The session expiry interval that means "never" in MQTT 5.
+const NEVER_EXPIRES: u32 = u32::MAX;
 const EXAMPLE: &str = "write subscriptions = [{ filter = \"sensors/+/temperature\" }]";
 
 /// A version of MQTT.
@@ -53,6 +57,9 @@ pub(crate) struct MqttPlan {
     pub tls: Option<ClientTls>,
     pub protocol: MqttVersion,
     pub client_id: String,
+    /// The file names `client_id` or accepts [`Risk::ForeignSession`], so the source may use a
+    /// session of which it has no saved state.
+    pub adopts_any_session: bool,
     pub username: Option<String>,
     /// Only with a user name.
     pub password: Option<Secret>,
@@ -74,12 +81,38 @@ pub(crate) struct MqttPlan {
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
     pub filter: TopicFilter,
+    /// [`TopicFilter::with_dots_as_slashes`], unless it has a topic in common with another filter.
+    rewritten_filter: Option<TopicFilter>,
     pub qos: u8,
     /// `None`: the destination of the source.
     pub to: Option<TopicName>,
 }
 
+impl Subscription {
+    /// Whether a message that arrives with this topic belongs to the subscription.
+    pub fn matches(&self, topic: &[u8]) -> bool {
+        self.filter.matches(topic)
+            || self.rewritten_filter.as_ref().is_some_and(|filter| filter.matches(topic))
+    }
+
+    fn filters(&self) -> impl Iterator<Item = &TopicFilter> {
+        std::iter::once(&self.filter).chain(&self.rewritten_filter)
+    }
+}
+
 impl MqttPlan {
+    /// This plan for a login that can meet the session of another client. Every CONNECT sets the
+    /// expiry of its session, and a broker does not tell the former one, so only "never" is safe.
+    pub fn keeping_session(&self) -> MqttPlan {
+        MqttPlan { clean_start: false, session_expiry: NEVER_EXPIRES, ..self.clone() }
+    }
+
+    /// Whether a CONNECT of this plan erases an existing session, or can make it expire.
+    pub fn can_end_session(&self) -> bool {
+        let expires = self.protocol == MqttVersion::V5 && self.session_expiry != NEVER_EXPIRES;
+        self.clean_start || expires
+    }
+
     /// This plan with the login that its files hold now, which blocks while they are read.
     pub fn with_current_login(&self) -> MqttPlan {
         let login = self.password.as_ref().map(Secret::read_login);
@@ -120,14 +153,16 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
     let plan = plan?;
     add_destinations(section, &mut delivery, &plan.subscriptions);
-    drop_by_default(section, &mut delivery);
+    prefer_dead_letters(section, &mut delivery);
     Some((delivery, SourcePlan::Mqtt(Arc::new(plan))))
 }
 
 fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let broker = read_broker(section);
     let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
-    let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
+    let client_id = read_client_id(key, section);
+    let adopts_any_session =
+        section.has("client_id") || AcceptedRisks::read(section).has(Risk::ForeignSession);
     let username = read_name(section, "username");
     let password = read_password(section);
     let password = password.map(|secret| following_files(section, "password", secret));
@@ -135,7 +170,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
         section.require("username", "the user of the password", "add username = \"…\"");
     }
     let clean_start = section.boolean_or("clean_start", false);
-    let session_expiry = read_seconds(section, "session_expiry_interval", 24 * 3600, u32::MAX);
+    let session_expiry = read_session_expiry(section);
     let include_metadata = section.boolean_or("include_metadata", false);
     if include_metadata && protocol == MqttVersion::V311 {
         let seen = "MQTT 3.1.1 has no properties";
@@ -157,6 +192,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
         tls,
         protocol,
         client_id,
+        adopts_any_session,
         username,
         password,
         subscriptions,
@@ -176,8 +212,26 @@ fn named(protocol: MqttVersion) -> (&'static str, MqttVersion) {
     (protocol.name(), protocol)
 }
 
-fn default_id(key: &str) -> String {
-    format!("tidegate-{key}")
+fn read_client_id(key: &str, section: &Section<'_>) -> String {
+    let default = format!("tidegate-{key}");
+    if section.has("client_id") {
+        return section.or("client_id", read_name(section, "client_id"), default);
+    }
+    let note = "if set, the source also uses a session of which it has no saved state";
+    section.record("client_id", Used::Implied(default.as_str().into(), note));
+    default
+}
+
+/// The expiry in seconds, or [`NEVER_EXPIRES`].
+fn read_session_expiry(section: &Section<'_>) -> u32 {
+    const KEY: &str = "session_expiry_interval";
+    let says_never = section.is_text(KEY) && section.text(KEY).is_some_and(|text| text.is("never"));
+    if section.has(KEY) && !says_never {
+        // The default only stands in for an invalid value, which is an error.
+        return read_seconds(section, KEY, 1, u32::MAX);
+    }
+    section.record(KEY, Used::Value("never".into()));
+    NEVER_EXPIRES
 }
 
 /// No finding quotes the URL, because it may hold a password.
@@ -276,7 +330,19 @@ fn read_subscriptions(section: &Section<'_>) -> Option<Vec<Subscription>> {
         }
         all.push(new);
     }
+    remove_ambiguous_rewrites(&mut all);
     (all.len() == entries.len()).then_some(all)
+}
+
+/// Most brokers rewrite no topic, so a topic that matches a filter as it is written must belong to
+/// that filter alone.
+fn remove_ambiguous_rewrites(all: &mut [Subscription]) {
+    let written = all.to_vec();
+    for (index, subscription) in all.iter_mut().enumerate() {
+        let others = written.iter().enumerate().filter(|(other, _)| *other != index);
+        let mut filters = others.flat_map(|(_, other)| other.filters());
+        subscription.rewritten_filter.take_if(|ours| filters.any(|theirs| theirs.overlaps(ours)));
+    }
 }
 
 fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
@@ -291,8 +357,9 @@ fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
         let advice = "write + for one whole level, and # at the end for all further levels";
         entry.fail("filter", words(seen, "a topic filter", advice));
     };
-    let filter = TopicFilter::parse(&text.value).map_err(fail).ok();
-    Some(Subscription { filter: filter?, qos, to: to? })
+    let filter = TopicFilter::parse(&text.value).map_err(fail).ok()?;
+    let rewritten_filter = filter.with_dots_as_slashes();
+    Some(Subscription { filter, rewritten_filter, qos, to: to? })
 }
 
 /// Checks that each subscription has one destination, and names those in the plan.
@@ -303,8 +370,8 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
     let has_fallback =
         has_route || has_rules || routing.bound.is_some() || routing.default.is_some();
     let entries = section.table_array("subscriptions", EXAMPLE).unwrap_or_default();
-    for (entry, Subscription { filter, to, .. }) in entries.iter().zip(all) {
-        match to {
+    for (entry, subscription) in entries.iter().zip(all) {
+        match &subscription.to {
             None if has_fallback => {}
             None => entry.fail_here(words(
                 "nothing says where its messages go",
@@ -321,7 +388,11 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
                 "a destination that is admitted",
                 "list it in the allowlist, take it off the denylist, or name another",
             )),
-            Some(to) => delivery.by_prefix.push((filter.text().to_owned(), to.clone())),
+            Some(to) => {
+                for filter in subscription.filters() {
+                    delivery.by_prefix.push((filter.text().to_owned(), to.clone()));
+                }
+            }
         }
     }
     if !delivery.by_prefix.is_empty() {
@@ -329,30 +400,23 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
     }
 }
 
-/// A held message would block every later acknowledgement, until the broker's queue overflows
-/// unnoticed. So a message without an admitted destination is counted and dropped by default, or
-/// becomes a dead letter if the source has a topic for those.
-fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
-    let admission = section.table_or_empty("routing").table_or_empty("admission");
+/// A held message blocks every later acknowledgement, while the broker's queue fills. So if the
+/// source has a dead-letter topic, a policy that the file leaves open sends its messages there.
+fn prefer_dead_letters(section: &Section<'_>, delivery: &mut DeliveryPlan) {
     let routing = &mut delivery.routing;
-    let has_dead_letters = routing.admission.dead_letter.is_some();
+    if routing.admission.dead_letter.is_none() {
+        return;
+    }
+    let admission = section.table_or_empty("routing").table_or_empty("admission");
     if !admission.has("on_admission_failure") {
-        let (word, policy) = match has_dead_letters {
-            true => ("dead_letter", OnAdmissionFailure::DeadLetter),
-            false => ("drop", OnAdmissionFailure::Drop),
-        };
-        routing.admission.on_failure = policy;
+        routing.admission.on_failure = OnAdmissionFailure::DeadLetter;
         let note = "if set, it also applies at max_destinations and to an open breaker";
-        admission.record("on_admission_failure", Used::Implied(word.into(), note));
+        admission.record("on_admission_failure", Used::Implied("dead_letter".into(), note));
     }
     let holds = routing.on_missing_destination == OnMissingDestination::Error;
-    let is_default = holds && !admission.has("on_missing_destination");
-    if is_default && has_dead_letters {
+    if holds && !admission.has("on_missing_destination") {
         routing.on_missing_destination = OnMissingDestination::DeadLetter;
         admission.record_default("on_missing_destination", "dead_letter");
-    } else if is_default {
-        routing.on_missing_destination = OnMissingDestination::Drop;
-        admission.record_default("on_missing_destination", "drop");
     }
 }
 

@@ -133,6 +133,22 @@ impl BatchWriter<'_> {
         disposition
     }
 
+    /// Whether a rule drops this message whatever its payload is. If so, it is counted for that
+    /// rule.
+    #[cold]
+    pub fn drop_unread_by_rule(&mut self, route: &BoundRoute, message: impl SourceMessage) -> bool {
+        let rule = TransformedMessage::unread(route, message).rule_that_drops_it_unread();
+        if let Some(index) = rule {
+            self.producer.outcomes.count_rule(index);
+        }
+        rule.is_some()
+    }
+
+    /// Whether the operator has chosen to drop the messages that cannot be read.
+    pub fn drops_unreadable(&self) -> bool {
+        self.unreadable_policy().0 == Disposition::Drop
+    }
+
     /// Handles a message that exceeds the frame limit as `how` says: holds it, counts it as
     /// dropped, or writes a dead letter with its key.
     #[cold]

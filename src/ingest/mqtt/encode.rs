@@ -22,21 +22,24 @@ fn login(plan: &MqttPlan) -> (Option<String>, Option<Bytes>) {
 }
 
 fn encode_v4(plan: &MqttPlan, packet: Outgoing, out: &mut BytesMut) -> Result<(), v4::Error> {
+    let clean_session = plan.clean_start && !matches!(packet, Outgoing::ConnectKeepingSession);
     let mut write = |packet: v4::Packet| packet.write(out, usize::MAX).map(drop);
     match packet {
-        Outgoing::Connect => write(v4::Packet::Connect(v4::Connect {
-            keep_alive: plan.keep_alive,
-            client_id: plan.client_id.clone(),
-            clean_session: plan.clean_start,
-            last_will: None,
-            auth: match login(plan) {
-                (Some(username), Some(password)) => {
-                    v4::ConnectAuth::UsernamePassword { username, password }
-                }
-                (Some(username), None) => v4::ConnectAuth::Username { username },
-                (None, _) => v4::ConnectAuth::None,
-            },
-        })),
+        Outgoing::Connect | Outgoing::ConnectKeepingSession => {
+            write(v4::Packet::Connect(v4::Connect {
+                keep_alive: plan.keep_alive,
+                client_id: plan.client_id.clone(),
+                clean_session,
+                last_will: None,
+                auth: match login(plan) {
+                    (Some(username), Some(password)) => {
+                        v4::ConnectAuth::UsernamePassword { username, password }
+                    }
+                    (Some(username), None) => v4::ConnectAuth::Username { username },
+                    (None, _) => v4::ConnectAuth::None,
+                },
+            }))
+        }
         Outgoing::Subscribe(pkid, index) => {
             let it = &plan.subscriptions[index];
             let subscribe = v4::Subscribe::new(it.filter.text(), v4::qos(it.qos)?);
@@ -59,6 +62,7 @@ fn encode_v5(plan: &MqttPlan, packet: Outgoing, out: &mut BytesMut) -> Result<()
     let mut write = |packet: v5::Packet| packet.write(out, None).map(drop);
     match packet {
         Outgoing::Connect => write(connect_v5(plan)),
+        Outgoing::ConnectKeepingSession => write(connect_v5(&plan.keeping_session())),
         Outgoing::Subscribe(pkid, index) => {
             let it = &plan.subscriptions[index];
             let mut filter = v5::SubscribeFilter::new(it.filter.text(), v5::qos(it.qos)?);

@@ -3,7 +3,8 @@
 //!
 //! MQTT requires acknowledgements in the order of arrival, so they are released for one whole batch
 //! at a time, oldest batch first. A message that is skipped keeps its place in that order: it is
-//! acknowledged with the batch that it would have joined.
+//! acknowledged with the batch that it would have joined. A message that is held therefore keeps
+//! all later ones at the broker, too.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -112,41 +113,31 @@ impl Inbox {
         if publish.is_unwanted {
             return Ok(());
         }
-        let matches = |at: usize| plan.subscriptions[at].filter.matches(&publish.topic);
+        let matches = |at: usize| plan.subscriptions[at].matches(&publish.topic);
         let own = self.routes.iter().find(|(at, _)| matches(*at)).map(|(_, route)| route);
         let route = own.or(self.fallback.as_ref()).expect("a source is polled after its start");
         self.last_id += 1;
         let identity = (self.last_id, self.arrived_at.0);
         let message = Received { publish, protocol: plan.protocol, identity };
-        let name = || message.describe();
         let skipped = match publish.defect.as_deref() {
             None if publish.payload.is_empty() => {
-                format!("empty_payload: {} is skipped, as Iggy's clients allow none", name())
+                let name = message.describe();
+                let seen =
+                    format!("empty_payload: {name} is skipped, as Iggy's clients allow none");
+                cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &seen);
+                seen
             }
             None => {
                 let Ok(()) = cx.batch.append(route, message);
                 return Ok(());
             }
-            Some(Defect::Malformed(why)) => format!("malformed: {} is skipped: {why}", name()),
-            Some(Defect::TooLarge(size)) => {
-                let name = name();
-                let limit = plan.max_packet_bytes;
-                let seen =
-                    format!("too_large: {name} has {size} bytes, and max_packet_bytes is {limit}");
-                if cx.batch.refuse_oversized_unrouted(route, message, *size) == Disposition::Keep {
-                    return Err(SourceError::BadMessage(reason::PACKET_TOO_LARGE, seen));
+            Some(defect) => {
+                if cx.batch.drop_unread_by_rule(route, message) {
+                    return Ok(());
                 }
-                seen
+                skip_or_hold(cx, route, message, defect, plan.max_packet_bytes)?
             }
         };
-        match publish.defect.as_deref() {
-            None => cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &skipped),
-            Some(Defect::Malformed(_)) => {
-                cx.record((MessageOutcome::Dropped, "malformed"), 1, &skipped)
-            }
-            // Admission has counted it.
-            Some(Defect::TooLarge(_)) => {}
-        }
         self.skipped += 1;
         if self.skipped <= 16 || self.skipped.is_power_of_two() {
             cx.warn(format!("{skipped} (message {} skipped since the start)", self.skipped));
@@ -189,6 +180,43 @@ impl Inbox {
     pub fn discard_waiting(&mut self) {
         (self.waiting, self.waiting_bytes) = Default::default();
     }
+}
+
+/// Handles a message whose payload was not read, and returns the words for the log if it is
+/// skipped. A dead letter would lack the payload, so only the policy `"drop"` lets the source
+/// acknowledge such a message. The broker keeps no message of QoS 0, which a stop cannot save.
+#[cold]
+fn skip_or_hold(
+    cx: &mut SourceCtx<'_>,
+    route: &BoundRoute,
+    message: Received<'_>,
+    defect: &Defect,
+    max_packet_bytes: usize,
+) -> Result<String, SourceError> {
+    let name = message.describe();
+    let (reason, code, seen) = match defect {
+        Defect::TooLarge(size) => {
+            let seen = format!("has {size} bytes, and max_packet_bytes is {max_packet_bytes}");
+            (reason::PACKET_TOO_LARGE, "too_large", seen)
+        }
+        Defect::Malformed(why) => {
+            (reason::PACKET_MALFORMED, "malformed", format!("cannot be decoded: {why}"))
+        }
+    };
+    let seen = format!("{code}: {name} {seen}");
+    if message.publish.qos > 0 && !cx.batch.drops_unreadable() {
+        return Err(SourceError::BadMessage(reason, seen));
+    }
+    let is_counted_by_admission = match defect {
+        Defect::TooLarge(size) => {
+            cx.batch.refuse_oversized_unrouted(route, message, *size) != Disposition::Keep
+        }
+        Defect::Malformed(_) => false,
+    };
+    if !is_counted_by_admission {
+        cx.record((MessageOutcome::Dropped, code), 1, &seen);
+    }
+    Ok(seen)
 }
 
 /// The memory that a sealed batch takes for its acknowledgements, which a vector may double.

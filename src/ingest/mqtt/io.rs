@@ -37,6 +37,8 @@ pub(crate) enum MqttEvent {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outgoing {
     Connect,
+    /// A CONNECT that neither erases a session nor lets it expire, whatever the plan says.
+    ConnectKeepingSession,
     /// With the packet id, and the position of the subscription in the plan.
     Subscribe(u16, usize),
     Unsubscribe(u16, String),

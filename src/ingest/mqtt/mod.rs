@@ -36,8 +36,10 @@ use self::io::{
 };
 use self::overflow::{BacklogCause, BacklogPeriod, OverflowRisk};
 use self::session::Session;
-pub(super) use self::session::first_checkpoint;
+pub(super) use self::session::{first_checkpoint, forgotten_session};
+pub(crate) use self::session::{foreign_session_refusal, owns_session};
 use super::io::{Action, SourceCtx, SourceEvent};
+use super::reset::ForgottenPosition;
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, Stop, Unsealed,
 };
@@ -148,7 +150,7 @@ impl Mqtt {
             (Incoming::Refused(reason, detail), _) => {
                 return Err(SourceError::Retry(reason, detail));
             }
-            (Incoming::Accepted(accepted), false) => self.handle_accepted(cx, &accepted),
+            (Incoming::Accepted(accepted), false) => return self.handle_connack(cx, &accepted),
             (Incoming::Accepted(_), true) | (_, false) => {
                 let detail = "the broker's packets do not begin with exactly one CONNACK";
                 return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail.to_owned()));
@@ -237,6 +239,33 @@ impl Mqtt {
             }
             self.in_flight.acknowledge(cx.now.mono, acks, &mut self.outgoing);
         }
+    }
+
+    /// Whether this connection only asks the broker for a foreign session, which the CONNECT of the
+    /// plan could end.
+    fn only_asks_for_session(&self) -> bool {
+        self.session.expects_no_session() && self.plan.can_end_session()
+    }
+
+    fn handle_connack(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        accepted: &Accepted,
+    ) -> Result<(), SourceError> {
+        if accepted.has_session && self.session.expects_no_session() {
+            let (detail, advice) = foreign_session_refusal(&self.plan);
+            let error = SourceError::Fatal(reason::FOREIGN_SESSION, detail);
+            return Err(SourceError::Advised(Box::new(error), advice));
+        }
+        if self.only_asks_for_session() {
+            // The CONNECT stays unanswered in the state, so the next connection owns the session
+            // that this one has created.
+            self.outgoing.push(Outgoing::Disconnect);
+            self.close(cx);
+            return self.start(cx);
+        }
+        self.handle_accepted(cx, accepted);
+        Ok(())
     }
 
     fn handle_accepted(&mut self, cx: &mut SourceCtx<'_>, accepted: &Accepted) {
@@ -344,7 +373,11 @@ impl Source for Mqtt {
             }
             SourceEvent::Saved if self.phase == Phase::Saving => {
                 self.phase = Phase::Connecting;
-                ask(cx, MqttRequest::Send(vec![Outgoing::Connect]));
+                let connect = match self.only_asks_for_session() {
+                    true => Outgoing::ConnectKeepingSession,
+                    false => Outgoing::Connect,
+                };
+                ask(cx, MqttRequest::Send(vec![connect]));
                 // It needs no credit, so that a lost session is recorded also with full buffers.
                 ask(cx, MqttRequest::ReadFirst);
             }
@@ -434,6 +467,10 @@ impl Source for Mqtt {
 
     fn checkpoint(&mut self) -> Checkpoint {
         self.session.checkpoint()
+    }
+
+    fn follow_reset(&mut self, position: &ForgottenPosition) {
+        self.session.follow_reset(position);
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {

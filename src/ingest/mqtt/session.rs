@@ -7,6 +7,10 @@
 //! after a crash. The same save notes that a CONNECT is under way. If the broker's answer is never
 //! saved, the source cannot tell whether the session survived, and records a possible gap.
 //!
+//! The default client id is the same wherever a source has the same name. A session under that id
+//! therefore counts as the source's own only if the saved state has the id, or notes a CONNECT
+//! that may have created the session.
+//!
 //! In MQTT 3.1.1 every SUBSCRIBE brings the retained messages, even if the session has the filter
 //! already. The source therefore remembers for which filters it has received them, and skips them
 //! when it subscribes to such a filter again in the same session.
@@ -17,10 +21,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::io::{Accepted, Outgoing, Publish};
-use crate::config::{MqttPlan, MqttProtocol};
+use crate::config::{MqttPlan, MqttProtocol, Risk};
+use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason::{self, Reason};
+use crate::status::template::AdviceTemplate;
 use crate::time::UnixMicros;
 
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: "mqtt", version: 1 };
@@ -48,6 +54,13 @@ struct State {
     is_unanswered: bool,
 }
 
+impl State {
+    /// Whether the source may use a session that the broker has under the plan's client id.
+    fn owns_session(&self, plan: &MqttPlan) -> bool {
+        plan.adopts_any_session || self.is_unanswered || self.client_id == plan.client_id
+    }
+}
+
 pub(super) struct Session {
     plan: Arc<MqttPlan>,
     state: State,
@@ -66,6 +79,8 @@ pub(super) struct Session {
     removing: BTreeMap<u16, String>,
     /// A CONNECT before this connection's has no known answer, and may have replaced the session.
     is_in_doubt: bool,
+    /// A session that this connection's CONNECT finds is not the source's own.
+    expects_no_session: bool,
     /// This connection has found the session lost, or in doubt.
     is_lost: bool,
     /// The broker ends the session with the connection.
@@ -85,6 +100,7 @@ impl Session {
             retained_repeating: BTreeSet::new(),
             removing: BTreeMap::new(),
             is_in_doubt: false,
+            expects_no_session: false,
             is_lost: false,
             is_transient: false,
         })
@@ -92,12 +108,28 @@ impl Session {
 
     /// The checkpoint must be saved between this call and the CONNECT.
     pub fn prepare(&mut self) {
+        self.expects_no_session = !self.state.owns_session(&self.plan);
         self.before.clone_from(&self.state.filters);
         self.unconfirm_filters();
         for subscription in &self.plan.subscriptions {
             self.state.filters.entry(subscription.filter.text().to_owned()).or_default();
         }
         self.is_in_doubt = std::mem::replace(&mut self.state.is_unanswered, true);
+    }
+
+    /// Whether a session that the CONNECT of the last [`Session::prepare`] finds is foreign.
+    pub fn expects_no_session(&self) -> bool {
+        self.expects_no_session
+    }
+
+    /// Keeps the session that the source had before a reset. If the reset could not tell which one
+    /// that was, it is taken to be that of the plan.
+    pub fn follow_reset(&mut self, position: &ForgottenPosition) {
+        if let ForgottenPosition::MqttSession(client_id) = position {
+            self.state.client_id.clone_from(client_id);
+        } else if *position == ForgottenPosition::Unknown {
+            self.state.client_id.clone_from(&self.plan.client_id);
+        }
     }
 
     /// The CONNECT of the last [`Session::prepare`] was not sent, or not accepted.
@@ -226,8 +258,7 @@ impl Session {
 
     /// The one of these subscriptions that the message belongs to.
     fn find(&self, subscriptions: &BTreeSet<usize>, publish: &Publish) -> Option<usize> {
-        let matches =
-            |index: &usize| self.plan.subscriptions[*index].filter.matches(&publish.topic);
+        let matches = |index: &usize| self.plan.subscriptions[*index].matches(&publish.topic);
         subscriptions.iter().copied().find(matches)
     }
 
@@ -310,6 +341,30 @@ fn repeats_retained(plan: &MqttPlan) -> bool {
 
 fn subscribe(index: usize) -> Outgoing {
     Outgoing::Subscribe(index as u16 + 1, index)
+}
+
+/// Whether a source that starts at `saved` would use a session that the broker has already.
+pub(crate) fn owns_session(plan: &MqttPlan, saved: &Checkpoint) -> bool {
+    FORMAT.decode::<State>(saved).is_ok_and(|state| state.owns_session(plan))
+}
+
+/// What a reset keeps of `saved`. It is `None` if the session of that state is not known.
+pub(crate) fn forgotten_session(saved: &Checkpoint) -> Option<ForgottenPosition> {
+    let state = FORMAT.decode::<State>(saved).ok()?;
+    (!state.is_unanswered).then_some(ForgottenPosition::MqttSession(state.client_id))
+}
+
+/// The detail and the advice with which the source and `check` refuse a foreign session.
+pub(crate) fn foreign_session_refusal(plan: &MqttPlan) -> (String, AdviceTemplate) {
+    let detail = format!(
+        "the broker {} has a session for the client_id {:?}, of which this source has no saved \
+         state",
+        plan.address(),
+        plan.client_id
+    );
+    let mut advice = AdviceTemplate::from(reason::FOREIGN_SESSION.advice);
+    advice.remedies.push(Risk::ForeignSession.acceptance().into());
+    (detail, advice)
 }
 
 /// The checkpoint of a source that knows nothing of its session.

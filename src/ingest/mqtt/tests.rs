@@ -70,13 +70,29 @@ impl Rig {
 
     /// Ends any connection and starts another, up to its CONNECT.
     fn dial(&mut self) {
+        assert_eq!(self.dial_and_log_in(), [Outgoing::Connect]);
+    }
+
+    /// Like [`Rig::dial`], and returns the packets of the login.
+    fn dial_and_log_in(&mut self) -> Vec<Outgoing> {
         self.call(|source, cx| source.stop(cx, Stop::Suspend));
         self.call(|source, cx| source.start(cx)).unwrap();
         self.actions.clear();
         self.event(MqttEvent::Dialed);
         assert_eq!(self.sent(), []);
         self.call(|source, cx| source.handle_event(cx, SourceEvent::Saved)).unwrap();
-        assert_eq!(self.sent(), [Outgoing::Connect]);
+        self.sent()
+    }
+
+    /// The broker answers the CONNECT with a session, which the source must refuse.
+    fn refuse_session(&mut self) {
+        let accepted = Incoming::Accepted(Accepted { has_session: true, ..Accepted::default() });
+        let packets = MqttEvent::Packets(vec![accepted]);
+        let event = SourceEvent::Worker(WorkerEvent::Mqtt(self.source.connection, packets));
+        let error = self.call(|source, cx| source.handle_event(cx, event)).unwrap_err();
+        assert_eq!(error.into_problem().reason, reason::FOREIGN_SESSION);
+        self.call(|source, cx| source.stop(cx, Stop::Fail));
+        assert_eq!(self.sent(), []);
     }
 
     fn connect(&mut self, has_session: bool) -> Vec<Outgoing> {
@@ -244,6 +260,72 @@ fn subscribed(keys: &str) -> Rig {
     rig.connect(false);
     rig.receive(Incoming::SubAck(1, Ok(1)));
     rig
+}
+
+#[test]
+fn a_session_without_saved_state_is_refused_also_after_a_restart_or_a_reset() {
+    let mut rig = Rig::new("", None);
+    rig.dial();
+    rig.refuse_session();
+    let saved = rig.source.checkpoint();
+    let mut after_reset = Rig::new("", None);
+    after_reset.source.follow_reset(&forgotten_session(&saved).unwrap());
+    for mut rig in [rig, Rig::new("", Some(&saved)), after_reset] {
+        rig.dial();
+        rig.refuse_session();
+    }
+}
+
+#[test]
+fn a_session_is_used_if_the_file_a_first_connect_or_a_reset_vouches_for_it() {
+    let mut killed = Rig::new("", None);
+    killed.dial();
+    let mut after_reset = Rig::new("", None);
+    after_reset.source.follow_reset(&forgotten_session(&golden()).unwrap());
+    for mut rig in [
+        Rig::new("client_id = 'tidegate-m'", None),
+        Rig::new("accept_risks = ['foreign_session']", None),
+        Rig::new("", Some(&killed.source.checkpoint())),
+        Rig::new("", Some(&after_reset.source.checkpoint())),
+    ] {
+        assert_eq!(rig.connect(true), [Outgoing::Subscribe(1, 0)]);
+        assert_eq!(rig.source.session.gaps(), 0);
+    }
+}
+
+#[test]
+fn a_login_that_could_end_a_foreign_session_follows_one_that_cannot() {
+    for keys in ["clean_start = true", "session_expiry_interval = '1s'"] {
+        let mut rig = Rig::new(keys, None);
+        assert_eq!(rig.dial_and_log_in(), [Outgoing::ConnectKeepingSession]);
+        rig.refuse_session();
+        assert_eq!(rig.dial_and_log_in(), [Outgoing::ConnectKeepingSession]);
+        rig.receive(Incoming::Accepted(Accepted::default()));
+        assert_eq!((rig.sent(), rig.source.phase), (vec![Outgoing::Disconnect], Phase::Dialing));
+        assert_eq!(rig.connect(true), [Outgoing::Subscribe(1, 0)]);
+    }
+}
+
+#[test]
+fn a_message_whose_payload_was_not_read_is_acknowledged_only_under_the_policy_drop() {
+    let drops = "routing.admission.on_admission_failure = 'drop'";
+    let letters = "[sources.m.routing.admission]\non_admission_failure = 'dead_letter'\n\
+                   dead_letter = { stream = 's', topic = 'd' }";
+    for (keys, qos, is_held) in
+        [("", 1, true), (letters, 1, true), (drops, 1, false), ("", 0, false)]
+    {
+        for defect in [Defect::TooLarge(2 << 20), Defect::Malformed("a property".into())] {
+            let mut rig = subscribed(keys);
+            let topic = Bytes::from_static(b"a/b");
+            let defect = Some(Box::new(defect));
+            let id = u16::from(qos);
+            rig.receive(Incoming::Publish(Publish { topic, qos, defect, ..message(id, 0) }));
+            let polled = rig.call(|source, cx| source.poll(cx));
+            assert_eq!(matches!(polled, Err(SourceError::BadMessage(..))), is_held, "{keys}");
+            assert_eq!(rig.source.inbox.owes_acks(), keys == drops, "{keys}");
+            assert_eq!(rig.producer.open_messages(), 0, "{keys}");
+        }
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@
 
 mod alias;
 mod bbr;
+mod broker;
 mod database;
 pub(crate) mod dry_run;
 mod files;
@@ -30,7 +31,7 @@ use std::sync::Arc;
 use self::inventory::{Inventory, SavedPositions};
 use self::selection::Selected;
 use crate::config::{
-    Config, DeliveryPlan, MirrorPlan, MqttPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
+    Config, DeliveryPlan, MirrorPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
 };
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
@@ -48,7 +49,6 @@ use crate::statefile::guarded::GuardedTable;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{CaptureState, FeedState, StateFiles};
-use crate::workers::mqtt;
 use crate::workers::poller::PollerClient;
 
 /// Up to this many topics get the same note individually.
@@ -102,7 +102,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         validate::source(&selected.plan, saved, facts, &mut findings);
     }
     for source in &plan.routed {
-        findings.extend(upstream_findings(source, &inventory, running));
+        findings.extend(upstream_findings(source, files, &inventory, running));
         let used = used_destinations(source, files);
         findings.extend(routed::findings(source, &used, &inventory, running));
         findings.extend(validate::mirrored_destinations(&source.delivery, &inventory));
@@ -143,13 +143,15 @@ fn saved_positions(
 }
 
 fn upstream_findings(
-    RoutedPlan { delivery, source, .. }: &RoutedPlan,
+    routed: &RoutedPlan,
+    state: &StateFiles,
     inventory: &Inventory,
     running: bool,
 ) -> Vec<Finding> {
+    let RoutedPlan { delivery, source, .. } = routed;
     match source {
         SourcePlan::Poller(plan) => Vec::from_iter(poller_finding(delivery, plan)),
-        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt_finding(delivery, plan, running)),
+        SourcePlan::Mqtt(plan) => Vec::from_iter(broker::finding(routed, plan, state, running)),
         SourcePlan::File(plan) => files::findings(delivery, plan),
         SourcePlan::RoutedMirror(plan) => {
             routed::upstream_cluster_findings(delivery, plan, inventory)
@@ -241,36 +243,6 @@ fn slot_ownership(plan: &RoutedPlan, files: &StateFiles) -> Option<SlotOwnership
     let has_reset_record = saved.carried.iter().any(RoutedState::is_reset_record);
     let was_reset = entry.is_none() && (has_reset_record || !saved.set_aside.is_empty());
     Some(SlotOwnership::of(capture, entry, was_reset))
-}
-
-/// Logs in to the broker of an MQTT source.
-fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan, running: bool) -> Option<Finding> {
-    // The source's own id would disconnect a running daemon, so it is tried only if the broker
-    // refuses another and no daemon runs. A clean start would erase the source's session at a
-    // broker that derives the id from the user or the certificate.
-    let client_id = format!("{}-check", plan.client_id);
-    let mut failure =
-        mqtt::probe(&MqttPlan { client_id: client_id.clone(), ..plan.clone() }).err()?;
-    if failure.may_be_client_id && !running {
-        failure = mqtt::probe(plan).err()?;
-    }
-    let subject = format!("sources.{}", delivery.key);
-    let seen = format!("{}: {}", failure.reason.code, failure.detail);
-    let expected = format!("a broker that accepts the client {:?}", plan.client_id);
-    let advice = "start the broker, or correct broker_url, protocol, tls or the login";
-    let finding = Finding::new(Class::Peer, subject, seen, expected, advice);
-    if !(failure.may_be_client_id && running) {
-        return Some(finding);
-    }
-    Some(Finding {
-        class: Class::Warning,
-        seen: format!("the login as the client {client_id:?} fails with {}", finding.seen),
-        advice: "if the login is bound to the source's client_id, this is no fault; that id was \
-                 not tried, because it would disconnect the running daemon, so see the source's \
-                 status"
-            .into(),
-        ..finding
-    })
 }
 
 /// Asks the server of an Elasticsearch or InfluxDB source for its first row.

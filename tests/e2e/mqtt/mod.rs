@@ -359,14 +359,14 @@ fn a_killed_broker_loses_the_session_and_that_is_a_recorded_gap() {
 }
 
 #[test]
-fn oversized_and_empty_messages_are_named_and_block_nothing() {
+fn an_oversized_message_waits_at_the_broker_unless_the_policy_drops_it() {
     for protocol in PROTOCOLS {
         // With a window of one, a message without its acknowledgement would block the next.
         let mut rig = Rig::without_broker(protocol);
         rig.broker.start(&format!("{OPEN}\nmax_inflight_messages 1"));
         let keys = format!("{ALL}receive_maximum = 1\n");
         let large = "x".repeat(3 << 20);
-        let daemon = rig.start(&keys);
+        let daemon = rig.start(&format!("{keys}routing.admission.on_admission_failure = 'drop'"));
         rig.broker.publish("a/large", &large);
         rig.broker.publish_with("a/empty", &["-n"], "");
         rig.broker.publish("a/1", "small");
@@ -378,13 +378,47 @@ fn oversized_and_empty_messages_are_named_and_block_nothing() {
         assert!(advice.contains("raise max_packet_bytes in [sources.m]"), "{advice}");
         assert_eq!(outcome(&daemon, "empty_payload", "a/empty")["outcome"], "dropped");
         daemon.stop();
-        // The operator may prefer a stop to a loss.
+        // Without that policy, the broker keeps the message.
         rig.broker.publish("a/large", &large);
-        let strict = format!("{keys}routing.admission.on_admission_failure = 'error'");
-        rig.start_until(&strict, "packet_too_large").kill();
+        rig.start_until(&keys, "packet_too_large").kill();
         let _daemon = rig.start(&format!("{keys}max_packet_bytes = '4MiB'"));
         eventually(limit(), "the large message", || when(rig.count("t") == 2));
         assert!(rig.got("t")[1].raw == large.as_bytes());
+    }
+}
+
+#[test]
+fn a_message_without_a_destination_waits_at_the_broker() {
+    let rig = Rig::new("mqtt5");
+    let keys = "subscriptions = [{ filter = 'a/#' }]\nrouting.default_stream = '<stream>'\n\
+                routing.rules = [{ topic = '{field.type}' }]\n";
+    let daemon = rig.start(keys);
+    rig.broker.publish("a/1", "{}");
+    wait_for_reason(&daemon, "no_destination");
+    daemon.kill();
+    let _daemon = rig.start(&format!("{keys}routing.default_topic = 't'"));
+    assert_eq!(rig.payloads_until("t", "{}"), ["{}"]);
+}
+
+#[test]
+fn a_daemon_without_the_state_leaves_the_session_and_its_messages_alone() {
+    for protocol in PROTOCOLS {
+        let mut rig = Rig::new(protocol);
+        rig.start(ALL).stop();
+        rig.broker.publish("a/1", "queued");
+        let production = std::mem::replace(&mut rig.home, Home::new());
+        for keys in [ALL.replace("a/#", "b/#"), format!("{ALL}clean_start = true")] {
+            rig.home = Home::new();
+            rig.configure(&keys);
+            let (code, said) = rig.check();
+            assert!(code != 0 && said.contains("foreign_session"), "{said}");
+            rig.start_until(&keys, "foreign_session").kill();
+        }
+        rig.home = production;
+        let _daemon = rig.start(ALL);
+        rig.broker.publish("b/1", "other");
+        rig.broker.publish("a/1", "last");
+        assert_eq!(rig.payloads_until("t", "last"), ["queued", "last"]);
     }
 }
 

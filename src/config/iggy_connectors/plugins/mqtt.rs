@@ -10,7 +10,7 @@ const UNUSED_KEYS: &[&str] =
     &["poll_timeout", "request_capacity", "batch_size", "batch_timeout", "max_retries"];
 /// The option of `broker_url` that limits the size of a packet.
 const SIZE_OPTION: &str = "max_incoming_packet_size_bytes";
-/// A year, which is the longest duration here. It also stands in for "never", the largest number.
+/// A year, which is the longest duration here. A longer expiry becomes "never".
 const MAX_EXPIRY_SECONDS: u32 = 365 * 24 * 3600;
 
 pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
@@ -27,15 +27,21 @@ pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut Translated
         Some(_) => config.text("client_id").filter(|it| it.text() != Some("")),
         None => config.require("client_id", ConnectorInput::text),
     };
-    table.put("client_id", client_id);
+    match client_id {
+        Some(client_id) => table.put("client_id", client_id),
+        // A written id lets the source start although the broker has a session with that id.
+        None => table.set("client_id", &*format!("tidegate-{}", source.name)),
+    }
     table.put("clean_start", clean_start.map(|place| place.item(true)));
-    let expiry = config.typed_or("session_expiry_interval", 3600_u64);
+    let expiry = config.typed_or("session_expiry_interval", u64::from(u32::MAX));
     match expiry.literal::<u32>() {
         // Such a session ends with its connection.
         Some(0) if protocol == "mqtt5" => table.put("clean_start", expiry.place.item(true)),
         Some(0) => {}
+        Some(seconds) if seconds > MAX_EXPIRY_SECONDS => {
+            table.put("session_expiry_interval", expiry.place.item("never"));
+        }
         Some(seconds) => {
-            let seconds = seconds.min(MAX_EXPIRY_SECONDS);
             table.put("session_expiry_interval", expiry.place.item(&*format!("{seconds}s")));
         }
         None => {

@@ -39,6 +39,13 @@ impl TopicFilter {
         self.prefix > 0
     }
 
+    /// The filter for the topics as RabbitMQ delivers them, if that is another one. RabbitMQ stores
+    /// each slash as a dot, and turns every dot into a slash on delivery.
+    pub fn with_dots_as_slashes(&self) -> Option<TopicFilter> {
+        let pattern = self.pattern();
+        pattern.contains('.').then(|| TopicFilter { text: pattern.replace('.', "/"), prefix: 0 })
+    }
+
     fn pattern(&self) -> &str {
         &self.text[self.prefix..]
     }

@@ -58,13 +58,27 @@ fn urls_have_a_scheme_a_host_and_perhaps_a_port() {
 }
 
 #[test]
-fn subscriptions_name_destinations_and_nothing_is_held_by_default() {
+fn subscriptions_name_destinations_and_nothing_is_dropped_or_expires_by_default() {
     let keys = r#"subscriptions = [{ filter = "a/+", stream = "s", topic = "a" }]"#;
     let (plan, delivery) = parse(keys).unwrap();
-    assert_eq!((&*plan.client_id, plan.session_expiry), ("tidegate-m", 86_400));
+    assert_eq!((&*plan.client_id, plan.session_expiry), ("tidegate-m", u32::MAX));
     assert_eq!(delivery.literals(), [TopicName::new("s", "a")]);
-    assert_eq!(delivery.routing.admission.on_failure, OnAdmissionFailure::Drop);
-    assert_eq!(delivery.routing.on_missing_destination, OnMissingDestination::Drop);
+    assert_eq!(delivery.routing.admission.on_failure, OnAdmissionFailure::Error);
+    assert_eq!(delivery.routing.on_missing_destination, OnMissingDestination::Error);
+    for (value, seconds) in [("never", u32::MAX), ("24h", 86_400)] {
+        let (plan, _) = parse(&format!("{keys}\nsession_expiry_interval = '{value}'")).unwrap();
+        assert_eq!(plan.session_expiry, seconds);
+    }
+}
+
+#[test]
+fn a_topic_with_slashes_for_dots_belongs_to_its_subscription_unless_another_matches() {
+    let filters = "{ filter = '$share/g.1/spBv1.0/#' }, { filter = 'a.b' }, { filter = 'a/+' }";
+    let (plan, _) = parse(&format!("subscriptions = [{filters}]\n{BOUND}")).unwrap();
+    for (topic, expected) in [("spBv1.0/x", 0), ("spBv1/0/x", 0), ("a.b", 1), ("a/b", 2)] {
+        let found = plan.subscriptions.iter().position(|it| it.matches(topic.as_bytes()));
+        assert_eq!(found, Some(expected), "{topic}");
+    }
 }
 
 #[test]
