@@ -53,17 +53,16 @@ impl TopicName {
         TopicName { stream: stream.into(), topic: topic.into() }
     }
 
-    /// Whether the names of the stream and of the topic are all digits, so that Iggy's clients take
-    /// them for numeric ids.
+    /// Whether the names of the stream and of the topic are [numeric](is_numeric_name).
     pub(crate) fn are_numeric(&self) -> [bool; 2] {
-        let is_numeric =
-            |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_digit());
-        [is_numeric(&self.stream), is_numeric(&self.topic)]
+        [is_numeric_name(&self.stream), is_numeric_name(&self.topic)]
     }
+}
 
-    pub(crate) fn has_numeric_part(&self) -> bool {
-        self.are_numeric().contains(&true)
-    }
+/// Whether Iggy's Rust and Python clients take this name for a numeric id. They do so for whatever
+/// parses as a `u32`, which includes `+7` and `007`.
+pub(crate) fn is_numeric_name(name: &str) -> bool {
+    name.parse::<u32>().is_ok()
 }
 
 /// `{}` gives `stream/topic` as commands take it. `{:#}` is for people, and quotes a name that

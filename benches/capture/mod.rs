@@ -28,6 +28,7 @@ const CONFIG: &str = r#"
     publication = "pub"
     tables = ["public.orders"]
     envelope = "record"
+    require_durable = "warn"
     [sources.bench.routing]
     stream_column = "tenant"
     topic_column = "event_type"

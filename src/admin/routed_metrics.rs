@@ -69,7 +69,7 @@ fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::R
         counts.map(|(reason, n)| ([("connector_key", *key), ("reason", reason.as_str())], n))
     });
     let help = "Refused messages: cap, denylist, unknown (not on the allowlist), invalid_name, \
-                circuit_open, partition_id_out_of_range or too_large";
+                circuit_open, partition_id_out_of_range, too_large or numeric_name";
     out.counter("iggy_connector_destinations_rejected", help, rejected)?;
     let without = feeds.iter().flat_map(|(key, feed)| {
         let counts = unmatched(&feed.report).into_iter();

@@ -12,7 +12,6 @@ const KEY: &str = "accept_risks";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
-    // (variants)
     /// A captured row has text that is not UTF-8, whose invalid bytes would become U+FFFD.
     InvalidText,
     /// A replication slot exists although the capture has no saved state.
@@ -26,17 +25,19 @@ pub(crate) enum Risk {
     /// The broker has a session under an MQTT source's default `client_id`, and the source has no
     /// saved state of it.
     ForeignSession,
+    /// A routed stream or topic has a name that Iggy's clients take for a numeric id.
+    NumericName,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
 const CODES: &[(&str, Risk)] = &[
-    // (codes)
     ("invalid_text", Risk::InvalidText),
     ("foreign_slot", Risk::ForeignSlot),
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),
     ("foreign_session", Risk::ForeignSession),
+    ("numeric_name", Risk::NumericName),
 ];
 
 impl Risk {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::capture_plan::TableName;
 use super::selection::NamePattern;
-use crate::batch::TopicName;
+use crate::batch::{TopicName, is_numeric_name};
 
 /// The routing of a source. It has either `bound`, or at least one of the columns, `by_table` and
 /// `default`. A column always comes with `default`.
@@ -100,9 +100,11 @@ pub struct AdmissionPlan {
     pub max_concurrent_destinations: u32,
     /// What happens to a message whose destination is not admitted.
     pub on_failure: OnAdmissionFailure,
-    /// Whether `on_admission_failure` is set explicitly. Only then do `drop` and `dead_letter` also
-    /// apply to `circuit_open` and `cap`.
+    /// Whether `on_admission_failure` is set explicitly. Only then does `dead_letter` also apply to
+    /// `circuit_open` and `cap`.
     pub written_by_operator: bool,
+    /// Whether the source accepts the risk `numeric_name`.
+    pub accepts_numeric_names: bool,
     /// The dead-letter topic, which is always admitted.
     pub dead_letter: Option<TopicName>,
     /// The topics of this cluster that mirrors in the same configuration write to. They are refused
@@ -200,6 +202,11 @@ impl AdmissionPlan {
     /// policy that drops invalid values or makes dead letters of them applies to blank ones too.
     pub(crate) fn takes_blank_as_null(&self) -> bool {
         self.on_failure == OnAdmissionFailure::Error
+    }
+
+    /// Whether this destination is refused because Iggy's clients take one of its names for an id.
+    pub(crate) fn refuses_as_numeric(&self, stream: &str, topic: &str) -> bool {
+        !self.accepts_numeric_names && (is_numeric_name(stream) || is_numeric_name(topic))
     }
 
     /// Whether a mirror writes there.

@@ -1,7 +1,8 @@
 //! Decides whether a source may write to the destination that routing has chosen, and what happens
 //! to the messages of a destination that is refused.
 //!
-//! A name is never interpreted as a numeric id: `7` means the topic whose name is "7".
+//! Tidegate never interprets a name as a numeric id. Iggy's clients do, so such a name is refused
+//! unless the source accepts that risk.
 
 use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure, iggy_name_problem};
 use crate::iggy_wire::build::encode_header;
@@ -21,15 +22,23 @@ pub enum Disposition {
     DeadLetter,
 }
 
-/// Returns the policy for a message that is refused for `reason`. If the reason is an open circuit
-/// breaker or a full destination table, the message is held, unless the operator has set the policy
-/// explicitly.
+/// Returns the policy for a message that is refused for `reason`.
+///
+/// An open circuit breaker and a full destination table are no fault of the message, and can pass.
+/// Such a message is never dropped, and becomes a dead letter only if the operator has set that
+/// policy explicitly. A numeric name is a risk that awaits the operator's decision, so its message
+/// is not dropped either.
 pub fn disposition(plan: &AdmissionPlan, reason: Reason) -> Disposition {
     let is_transient = matches!(reason, Reason::CircuitOpen | Reason::Cap);
     match plan.on_failure {
-        _ if is_transient && !plan.written_by_operator => Disposition::Keep,
         OnAdmissionFailure::Error => Disposition::Keep,
+        OnAdmissionFailure::Drop if is_transient || reason == Reason::NumericName => {
+            Disposition::Keep
+        }
         OnAdmissionFailure::Drop => Disposition::Drop,
+        OnAdmissionFailure::DeadLetter if is_transient && !plan.written_by_operator => {
+            Disposition::Keep
+        }
         OnAdmissionFailure::DeadLetter => Disposition::DeadLetter,
     }
 }
@@ -43,6 +52,9 @@ pub fn judge<'n>(
     let names = name(stream).zip(name(topic));
     let (stream, topic) = names.ok_or(Reason::InvalidName)?;
     if plan.admits(stream, topic) {
+        if plan.refuses_as_numeric(stream, topic) {
+            return Err(Reason::NumericName);
+        }
         return Ok((stream, topic));
     }
     Err(match plan.mode {
@@ -99,6 +111,7 @@ mod tests {
             max_concurrent_destinations: 16,
             on_failure: OnAdmissionFailure::Error,
             written_by_operator: false,
+            accepts_numeric_names: false,
             dead_letter: None,
             mirrored: Vec::new(),
         }
@@ -162,21 +175,37 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_loses_nothing_unless_the_operator_wrote_it() {
+    fn a_name_that_clients_take_for_an_id_is_refused_unless_the_risk_is_accepted() {
         let mut plan = plan(AdmissionMode::Open, &[]);
-        for (on_failure, usual) in [
-            (OnAdmissionFailure::Error, Disposition::Keep),
-            (OnAdmissionFailure::Drop, Disposition::Drop),
-            (OnAdmissionFailure::DeadLetter, Disposition::DeadLetter),
-        ] {
-            plan.on_failure = on_failure;
-            for reason in Reason::ALL {
-                let is_transient = matches!(reason, Reason::Cap | Reason::CircuitOpen);
-                plan.written_by_operator = true;
-                assert_eq!(disposition(&plan, reason), usual);
-                plan.written_by_operator = false;
-                let expected = if is_transient { Disposition::Keep } else { usual };
-                assert_eq!(disposition(&plan, reason), expected, "{}", reason.as_str());
+        for name in ["7", "0", "+7", "007", "4294967295"] {
+            assert_eq!(judged(&plan, name, "t"), Err(Reason::NumericName), "{name}");
+            assert_eq!(judged(&plan, "s", name), Err(Reason::NumericName), "{name}");
+        }
+        for name in ["-7", "+", "7a", " 7", "1.5", "4294967296"] {
+            assert_eq!(judged(&plan, name, name), Ok(()), "{name}");
+        }
+        plan.accepts_numeric_names = true;
+        assert_eq!(judged(&plan, "7", "+7"), Ok(()));
+    }
+
+    #[test]
+    fn a_cause_that_can_pass_drops_nothing() {
+        let mut plan = plan(AdmissionMode::Open, &[]);
+        for reason in Reason::ALL {
+            let is_transient = matches!(reason, Reason::Cap | Reason::CircuitOpen);
+            let can_pass = is_transient || reason == Reason::NumericName;
+            let kept_if = |is_kept, usual| if is_kept { Disposition::Keep } else { usual };
+            for is_written in [true, false] {
+                plan.written_by_operator = is_written;
+                let letter = kept_if(is_transient && !is_written, Disposition::DeadLetter);
+                for (on_failure, expected) in [
+                    (OnAdmissionFailure::Error, Disposition::Keep),
+                    (OnAdmissionFailure::Drop, kept_if(can_pass, Disposition::Drop)),
+                    (OnAdmissionFailure::DeadLetter, letter),
+                ] {
+                    plan.on_failure = on_failure;
+                    assert_eq!(disposition(&plan, reason), expected, "{}", reason.as_str());
+                }
             }
         }
     }

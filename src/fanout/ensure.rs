@@ -251,7 +251,8 @@ impl Ensure {
     }
 }
 
-/// The options to create a topic with, and a description of each unsupported one.
+/// The options to create a topic with, and a description of each unsupported one that has no
+/// substitute.
 pub(crate) fn topic_options(
     defaults: &TopicDefaults,
     segment_size: Option<u64>,
@@ -286,11 +287,9 @@ pub(crate) fn topic_options(
     if !set("durability", durability.to_owned()) && persisted {
         let every = set("messages_required_to_save", "1".to_owned());
         let synced = set("enforce_fsync", "true".to_owned());
-        let instead = match every && synced {
-            true => "; every message is saved and synced instead",
-            false => ", nor what could stand in for it",
-        };
-        left_out.push(format!("durability = persisted: {UNKNOWN}{instead}"));
+        if !(every && synced) {
+            left_out.push(format!("durability = persisted: {UNKNOWN}, nor a substitute"));
+        }
     }
     (kept, left_out)
 }
@@ -515,10 +514,10 @@ mod tests {
         assert!(left_out.starts_with("replication_factor = 3"), "{left_out}");
         let (kept, left_out) = shown(topic_options(&wanted, None, &known(EDGE)));
         assert_eq!(kept, format!("{expiry} messages_required_to_save=1 enforce_fsync=true"));
-        assert!(left_out.contains("saved and synced instead"), "{left_out}");
+        assert!(!left_out.contains("durability"), "{left_out}");
         let (kept, left_out) = shown(topic_options(&defaults(), None, &known(&[])));
         assert_eq!(kept, "");
-        assert!(left_out.contains("nor what could stand in"), "{left_out}");
+        assert!(left_out.contains("nor a substitute"), "{left_out}");
         let replicated = TopicDefaults { durability: Durability::Replicated, ..defaults() };
         assert_eq!(shown(topic_options(&replicated, None, &known(EDGE))), Default::default());
     }

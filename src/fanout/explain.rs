@@ -256,6 +256,7 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "unknown" => "the allowlist does not name the destination",
         "denylist" => "the denylist names the destination",
         "invalid_name" => "Iggy has no stream or topic of that name",
+        "numeric_name" => "Iggy's clients take that name for a numeric id",
         "partition_id_out_of_range" => "the topic has no such partition",
         "not_captured" => return "all that would hold if the table were captured".to_owned(),
         DROPPED_BY_RULE => return "the rule drops it, which is counted and no loss".to_owned(),

@@ -41,6 +41,11 @@ pub(super) fn routed(lines: &str) -> Arc<DeliveryPlan> {
     plan(&format!("{ROUTING}{lines}"))
 }
 
+/// Like [`routed`], with these keys in the source's own table.
+pub(super) fn routed_with(keys: &str) -> Arc<DeliveryPlan> {
+    plan(&format!("{keys}\n{ROUTING}"))
+}
+
 /// A row of text columns.
 pub(super) struct Row<'a>(pub Vec<Option<&'a [u8]>>);
 

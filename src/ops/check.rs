@@ -129,7 +129,7 @@ fn offline(
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
             findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
             let used = plan.routed.iter().map(|it| (it, used_destinations(it, files)));
-            findings.extend(used.filter_map(|(source, used)| numeric_warning(source, &used)));
+            findings.extend(used.filter_map(|(source, used)| numeric_finding(source, &used)));
             findings.extend(import_findings(plan, files));
             findings.extend(plan.mirrors.iter().filter_map(|mirror| {
                 let why = refuse_routed_entries(&files.of(&mirror.key)).err()?;
@@ -152,8 +152,6 @@ fn plan_findings(plan: &Config) -> Vec<Finding> {
     findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
     findings.extend(shared_topics::warnings(&plan.routed));
-    findings
-        .extend(plan.routed.iter().filter_map(|it| numeric_warning(it, &it.delivery.literals())));
     findings.extend(check_assertions(plan));
     findings
 }
@@ -167,13 +165,16 @@ fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> 
     used.filter(|topic| source.delivery.can_choose(topic) && !named.contains(topic)).collect()
 }
 
-/// Warns if one of the `destinations` has a name that is all digits.
-fn numeric_warning(source: &RoutedPlan, destinations: &[TopicName]) -> Option<Finding> {
-    let numeric = Vec::from_iter(destinations.iter().filter(|it| it.has_numeric_part()));
-    let problem = numeric_names::problem(&source.delivery, &numeric)?;
-    let subject = format!("sources.{}: {}", source.delivery.key, problem.reason.code);
-    let expected = numeric_names::EXPECTED;
-    Some(Finding::new(Class::Warning, subject, problem.detail, expected, problem.advice?))
+/// Reports those of the used `destinations` that the source refuses for their numeric names.
+fn numeric_finding(source: &RoutedPlan, destinations: &[TopicName]) -> Option<Finding> {
+    let plan = &source.delivery;
+    let is_refused =
+        |to: &&TopicName| plan.routing.admission.refuses_as_numeric(&to.stream, &to.topic);
+    let numeric = Vec::from_iter(destinations.iter().filter(is_refused));
+    let seen = numeric_names::describe(&numeric)?;
+    let subject = format!("sources.{}: {}", plan.key, reason::NUMERIC_NAME.code);
+    let advice = numeric_names::advice_for(plan, &numeric);
+    Some(Finding::new(Class::Other, subject, seen, numeric_names::EXPECTED, advice))
 }
 
 fn plan_notes(plan: &Config) -> Vec<Finding> {

@@ -264,6 +264,7 @@ fn explain_reason(code: &str) -> Option<&'static str> {
         "denylist" => "on the denylist, or a mirror's copy",
         "cap" => "max_destinations was reached",
         "invalid_name" => "not a valid stream or topic name",
+        "numeric_name" => "Iggy's clients take the name for a numeric id",
         "circuit_open" => "the destination kept failing",
         "partition_id_out_of_range" => "the topic has no such partition",
         "too_large" => "above the size limit",

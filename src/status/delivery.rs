@@ -96,11 +96,13 @@ pub enum Reason {
     PartitionIdOutOfRange,
     /// The message exceeds the frame limit.
     TooLarge,
+    /// Iggy's clients take the name of the stream or topic for a numeric id.
+    NumericName,
 }
 
 impl Reason {
     /// Every reason, in the order of [`Reason::index`].
-    pub const ALL: [Reason; 7] = [
+    pub const ALL: [Reason; 8] = [
         Reason::Cap,
         Reason::Denylist,
         Reason::Unknown,
@@ -108,6 +110,7 @@ impl Reason {
         Reason::CircuitOpen,
         Reason::PartitionIdOutOfRange,
         Reason::TooLarge,
+        Reason::NumericName,
     ];
 
     /// The reason's name, as used in metrics, dead-letter headers and status.
@@ -120,6 +123,7 @@ impl Reason {
             Reason::CircuitOpen => "circuit_open",
             Reason::PartitionIdOutOfRange => "partition_id_out_of_range",
             Reason::TooLarge => "too_large",
+            Reason::NumericName => "numeric_name",
         }
     }
 

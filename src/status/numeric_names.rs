@@ -1,15 +1,13 @@
-//! The warning about names of streams and topics that are all digits. Tidegate sends by name, but
-//! Iggy's clients take such a name for a numeric id, and so read another stream or topic.
+//! What `check` says of streams and topics with numeric names. Tidegate sends by name, but Iggy's
+//! clients take such a name for a numeric id, and so read another stream or topic.
 
 use super::advice::toml_text;
-use super::problem::Problem;
-use super::reason::NUMERIC_NAME;
 use crate::batch::TopicName;
-use crate::config::DeliveryPlan;
 use crate::config::rules::{DestinationTemplate, NameTemplate, RuleOrigin};
+use crate::config::{DeliveryPlan, Risk};
 
-pub(crate) const EXPECTED: &str = "names that are not all digits";
-pub(crate) const DANGER: &str = "Iggy's clients take a name of digits for a numeric id, so a \
+pub(crate) const EXPECTED: &str = "names that are not numbers";
+pub(crate) const DANGER: &str = "Iggy's clients take such a name for a numeric id, so a \
                                  consumer can get the messages of another stream or topic";
 const RENAMES: &str = "this renames the destinations: earlier messages stay where they are, and \
                        consumers must move to the new names";
@@ -24,21 +22,16 @@ pub(crate) fn describe(names: &[&TopicName]) -> Option<String> {
     (!names.is_empty()).then(|| format!("{}: {DANGER}", shown.join(", ")))
 }
 
-/// The warning about these destinations of a source, if there are any.
-pub(crate) fn problem(plan: &DeliveryPlan, names: &[&TopicName]) -> Option<Problem> {
-    let detail = describe(names)?;
-    let literals = plan.literals();
-    let chosen = Vec::from_iter(names.iter().filter(|name| !literals.contains(name)));
-    let numeric_parts = |template: &DestinationTemplate| {
-        let own = chosen.iter().filter(|name| template.can_name(name));
+/// The advice for these destinations, which values of messages have named.
+pub(crate) fn advice_for(plan: &DeliveryPlan, names: &[&TopicName]) -> String {
+    prefix_advice(plan, |template| {
+        let own = names.iter().filter(|name| template.can_name(name));
         own.map(|name| name.are_numeric()).fold([false; 2], |[a, b], [c, d]| [a || c, b || d])
-    };
-    let advice = Some(prefix_advice(plan, numeric_parts).into());
-    Some(Problem { reason: NUMERIC_NAME, detail, advice })
+    })
 }
 
 /// The advice for the first rule that gives a numeric name. `numeric_parts` says whether a rule's
-/// stream and its topic are numeric. Without such a rule, it is about the names in the file.
+/// stream and its topic are numeric. Without such a rule, the advice is general.
 pub(crate) fn prefix_advice(
     plan: &DeliveryPlan,
     numeric_parts: impl Fn(&DestinationTemplate) -> [bool; 2],
@@ -52,7 +45,8 @@ pub(crate) fn prefix_advice(
             .then(|| change_of_rule(plan, (index + 1, rule.origin), template, [stream, topic]))
     });
     let general = "give each such name a prefix where it is chosen, as in \"tenant-7\"";
-    format!("{}, and <reload>; {RENAMES}", change.as_deref().unwrap_or(general))
+    let change = change.as_deref().unwrap_or(general);
+    format!("{change}, and <reload>; {RENAMES}; or {}", Risk::NumericName.acceptance())
 }
 
 /// The template `name` with a prefix, if it gives numeric names. For a column, the prefix is the

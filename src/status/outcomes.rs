@@ -72,7 +72,7 @@ impl OutcomeCount {
         match (self.outcome, self.reason) {
             (_, "too_large") => "<raise-size-limit>",
             (MessageOutcome::DeadLettered, "unreadable") => "",
-            (MessageOutcome::DeadLettered, "invalid_name") => {
+            (MessageOutcome::DeadLettered, "invalid_name" | "numeric_name") => {
                 "no allowlist admits such a name, so give these messages a topic in \
                  [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
                  dead-letters replay --config <config> --source <source>`"

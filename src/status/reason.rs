@@ -550,15 +550,24 @@ reasons! {
     CIRCUIT_OPEN = Degraded "circuit_open",
         "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
         "correct the error that <to> reports; the daemon retries after cool_down";
-    /// A stream or topic in use has an [all-digit name](admission.md#names-of-digits), which Iggy's
-    /// clients mistake for an id.
-    NUMERIC_NAME = Running "numeric_name",
-        "a consumer that asks for such a name can get another stream or topic" =>
-        "give the names a prefix in the routing, which renames the destinations, and <reload>";
-    /// A destination acks before it writes to disk, and `require_durable` refuses that.
+    /// A message is held, because its stream or topic has a [numeric
+    /// name](admission.md#names-of-digits), which Iggy's clients mistake for an id.
+    NUMERIC_NAME = Degraded "numeric_name",
+        "a message is held, because Iggy's clients take the name of its stream or topic for a \
+         numeric id, so a consumer could get the messages of another one" =>
+        "give such names a prefix in the routing, as in \"tenant-7\", and <reload>; consumers \
+         must move to the new names",
+        "accept the risk with `accept_risks = [\"numeric_name\"]` in [sources.<source>] and \
+         <reload>";
+    /// Messages are held, because their topic acks before it writes to disk, which
+    /// `require_durable` refuses.
     NOT_DURABLE = Degraded "not_durable",
-        "<to> acks a topic's messages before they are on disk, which require_durable forbids" =>
-        "create the topic with durability = \"persisted\"",
+        "messages are held, because <to> acks their topic's messages before they are on disk, \
+         and would lose them in a crash" =>
+        "route the messages to a new topic, and <reload>; the daemon creates durable topics",
+        "if nobody needs the topic's messages, delete it and create it again with durability = \
+         \"persisted\" (on a server without that option, enforce_fsync = true and \
+         messages_required_to_save = 1)",
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated while Tidegate was

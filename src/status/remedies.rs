@@ -91,7 +91,7 @@ pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
     all.add("<while-paused>", while_paused);
     all.add("<set-default>", set_default(&plan.delivery));
     all.add("<set-dead-letter>", set_dead_letter(&plan.delivery));
-    all.add("<set-drop>", set_drop(&plan.delivery));
+    all.add("<set-drop>", SET_DROP);
     all.add("<after-reset>", after_reset);
     all.add("<raise-size-limit>", raise_size_limit(plan.kind));
     all
@@ -154,19 +154,8 @@ fn set_dead_letter(plan: &DeliveryPlan) -> String {
         format!("`on_admission_failure = \"dead_letter\"` in {ADMISSION}"),
         format!("`dead_letter = {}` in {ADMISSION}", destination(&topic.stream, &topic.topic)),
     ];
-    steps.extend(make_room(plan).or_else(|| keep_limit(plan)));
+    steps.extend(make_room(plan));
     format!("set {}", steps.join(", "))
-}
-
-fn set_drop(plan: &DeliveryPlan) -> String {
-    keep_limit(plan).map_or(SET_DROP.to_owned(), |limit| format!("{SET_DROP}, {limit}"))
-}
-
-/// The present `max_destinations`, if another `on_admission_failure` would lower its default and so
-/// take the places of topics in use.
-fn keep_limit(plan: &DeliveryPlan) -> Option<String> {
-    let limit = plan.routing.admission.max_destinations;
-    plan.has_limit_of_template().then(|| format!("`max_destinations = {limit}` in {ADMISSION}"))
 }
 
 /// The list that admits `to`, unless the present one does.

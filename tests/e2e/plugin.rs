@@ -203,7 +203,7 @@ fn a_failed_save_never_commits() {
 fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitions() {
     let rig = Rig::new();
     let topic = TopicName::new("scripted", "a");
-    rig.pair.down.create_topic(&topic, 3);
+    rig.pair.down.create_durable_topic(&topic, 3);
     rig.put("on-commit", "fail");
     rig.put("batch-1", "");
     rig.put("batch-2", "a#2 {\"x\":1,\"n\":2}\na#0 {\"n\":0}\n#0 unnamed");

@@ -37,6 +37,7 @@ reset_grace = "10m"
 
 [sources.shop]
 kind = "postgres_cdc"
+require_durable = "warn"
 to = "destination"
 connection = "postgresql://tidegate@$POSTGRES/shop"
 tables = ["public.*"]
@@ -88,6 +89,7 @@ consumer_offsets_interval = "1s"
 
 [sources.hooks]
 kind = "http"
+require_durable = "warn"
 to = "west"
 listen = "$WEBHOOKS"
 path = "/events"
@@ -109,6 +111,7 @@ dead_letter = { stream = "hooks", topic = "dead" }
 
 [sources.shop]
 kind = "postgres_cdc"
+require_durable = "warn"
 to = "west"
 connection = "postgresql://tidegate@$POSTGRES/shop"
 tables = ["public.*"]

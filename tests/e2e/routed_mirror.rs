@@ -292,7 +292,8 @@ fn the_advice_for_a_purge_repeats_nothing_if_the_topic_was_recreated() {
 #[test]
 fn a_mirror_that_gains_or_loses_its_transforms_stops_until_it_is_reset() {
     let rig = Rig::new(&Pair::start());
-    let routed = "initial_offset = 'latest'\ntransforms.delete_fields.fields = ['text']";
+    let routed = "initial_offset = 'latest'\nrequire_durable = 'warn'\n\
+                  transforms.delete_fields.fields = ['text']";
     rig.write(0, 0..4);
     let daemon = rig.start("");
     eventually(limit(), "the copy", || when(rig.copies(&rig.topic.topic, 0).len() == 4));

@@ -280,12 +280,13 @@ fn destinations_are_looked_at_for_what_their_acks_promise() {
     let control = place.broker.control();
     let replicated = [("durability", "replicated")];
     assert_eq!(control.create_topic_with("shop", "orders", 1, &replicated), Ok(true));
+    place.source = format!("{by_hand}\nrequire_durable = \"warn\"");
     let checked = place.check();
     checked.ok();
     let (seen, advice) = checked.noted("warning", ": shop/orders");
     assert!(seen.contains("can lose what it has acked"), "{seen}");
     assert!(advice.contains("durability = \"persisted\""), "{advice}");
-    place.source = format!("{by_hand}\nrequire_durable = \"refuse\"");
+    place.source = by_hand.clone();
     let (_, advice) = place.check().only(1, ": shop/orders");
     assert!(advice.contains("nothing is sent to this one"), "{advice}");
     place.source = format!("{by_hand}\nrequire_durable = \"off\"");
@@ -300,11 +301,12 @@ fn what_the_destination_cluster_cannot_do_is_a_warning() {
     let mut place = Place::new(ORDERS);
     let options = ServerOptions { flavour: Flavour::Edge5, ..ServerOptions::default() };
     place.broker = Server::start(options).expect("a broker");
-    place.source.push_str("\n[sources.shop.routing.topic_defaults]\ndurability = \"persisted\"");
+    place.source.push_str("\n[sources.shop.routing.topic_defaults]\nreplication_factor = 3");
     let checked = place.check();
     checked.ok();
     let (seen, _) = checked.noted("warning", ".routing.topic_defaults");
-    assert!(seen.contains("durability = persisted: the server does not know the option"), "{seen}");
+    assert!(seen.contains("replication_factor = 3: the server does not know the option"), "{seen}");
+    assert!(!seen.contains("durability"), "its substitute is as safe: {seen}");
 }
 
 #[test]

@@ -64,6 +64,19 @@ pub trait Cluster: Send + Sync {
         Real::at(self.address()).create(topic, partitions, options);
     }
 
+    /// Creates a topic that acks only what is on disk, as a routed source requires by default.
+    fn create_durable_topic(&self, topic: &TopicName, partitions: u32) {
+        let server = Real::at(self.address());
+        let reply = server.with_client(|client| client.ask(&Request::DescribeTopicOptions));
+        let Ok(Reply::Options(known)) = reply.expect("an answer") else { panic!("no options") };
+        if known.iter().any(|option| option.key == "durability") {
+            server.create(topic, partitions, &[("durability", "persisted")]);
+        } else {
+            let substitute = [("messages_required_to_save", "1"), ("enforce_fsync", "true")];
+            server.create(topic, partitions, &substitute);
+        }
+    }
+
     /// Removes the partition with the highest id.
     fn remove_last_partition(&self, topic: &TopicName) {
         let body = DeletePartitionsRequest {

@@ -287,6 +287,8 @@ fn config(
     let stream = text(upstream.stream());
     if let Some(count) = overrides.route_topics {
         let topic = text(Upstream::TOPIC);
+        // The topics of a loopback broker are created beforehand, and ack from memory.
+        config += "require_durable = \"warn\"\n";
         config += &format!("include = [{{ stream = {stream}, topic = {topic} }}]\n");
         return config + &route_tables(upstream.stream(), destination.topic(), count);
     }

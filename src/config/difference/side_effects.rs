@@ -15,8 +15,6 @@ pub(crate) enum SideEffect {
     BlankKeys(OnAdmissionFailure),
     /// Messages no longer wait for an open circuit breaker, or for a place among the destinations.
     NoWaiting(OnAdmissionFailure),
-    /// The default of `max_destinations` depends on the policy.
-    LowerCap { from: u32, to: u32 },
     /// The rule with this number has no condition, and drops.
     DropsAll(usize),
     /// This is no longer the source's dead-letter topic.
@@ -59,14 +57,11 @@ fn of_policy(was: &AdmissionPlan, new: &RoutedPlan) -> Vec<SideEffect> {
     if holds_blocked_messages(was) && !holds_blocked_messages(now) {
         effects.push(SideEffect::NoWaiting(policy));
     }
-    if was.on_failure != policy && now.max_destinations < was.max_destinations {
-        effects.push(SideEffect::LowerCap { from: was.max_destinations, to: now.max_destinations });
-    }
     effects
 }
 
 fn holds_blocked_messages(admission: &AdmissionPlan) -> bool {
-    admission.on_failure == OnAdmissionFailure::Error || !admission.written_by_operator
+    admission.on_failure != OnAdmissionFailure::DeadLetter || !admission.written_by_operator
 }
 
 impl fmt::Display for SideEffect {
@@ -98,11 +93,6 @@ impl fmt::Display for SideEffect {
                 f,
                 "rule {number} has no condition, so it drops every message that no earlier rule \
                  takes"
-            ),
-            SideEffect::LowerCap { from, to } => write!(
-                f,
-                "max_destinations falls from {from} to {to}; set it in routing.admission if the \
-                 source needs more topics"
             ),
             SideEffect::TopicLeft(topic) => write!(
                 f,
@@ -138,8 +128,7 @@ mod tests {
         let by_column = "topic_column = 'c'\ndefault_stream = 's'\ndefault_topic = 'd'";
         let expected = [SideEffect::BlankNames(policy), SideEffect::NoWaiting(policy)];
         assert_eq!(effects(by_column), expected);
-        let expected =
-            [SideEffect::NoWaiting(policy), SideEffect::LowerCap { from: 4096, to: 256 }];
+        let expected = [SideEffect::NoWaiting(policy)];
         assert_eq!(effects("stream_template = 's'\ntopic_template = '{table}'"), expected);
 
         let with_letters = source(by_column, LETTERS);

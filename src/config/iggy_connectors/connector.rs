@@ -9,6 +9,7 @@ use super::input::{ConnectorInput, TranslationFindings};
 use super::plugins::{self, Payload};
 use super::tree::{KeyPlace, TreeItem, TreeValue};
 use super::{DESTINATION, source_name, transforms};
+use crate::config::Risk;
 use crate::config::reader::words;
 use crate::config::routing::NAMING_KEYS;
 use crate::config::sources::background_refused;
@@ -100,6 +101,7 @@ pub(super) fn read(
         source.table.put("commit_stop_grace", grace);
         source.table.put("exactly_once", exactly_once);
         add_routing(&mut source, routing, transforms);
+        accept_any_topic(&mut source.table);
     } else if let Some(TreeItem { place, .. }) = grace {
         let seen = "no effect, because a mirror commits nothing upstream";
         let advice = "remove the key; drain_timeout in [tidegate.daemon] limits a stop";
@@ -108,6 +110,20 @@ pub(super) fn read(
     input.skip(&["plugin_config_format", "verbose", "benchmark"]);
     input.finish();
     Some(source)
+}
+
+/// Iggy's runtime sends to a topic whatever its durability and its name, so a translated source
+/// must do the same.
+fn accept_any_topic(table: &mut TreeItem) {
+    if table.get("kind").and_then(TreeItem::text) != Some("random") {
+        table.set("require_durable", "warn");
+    }
+    let mut risks = match table.remove("accept_risks").map(|item| item.value) {
+        Some(TreeValue::List(risks)) => risks,
+        _ => Vec::new(),
+    };
+    risks.push(table.place.item(Risk::NumericName.code()));
+    table.set("accept_risks", TreeValue::List(risks));
 }
 
 /// Takes `send_mode` and `background` where they say how messages are sent.

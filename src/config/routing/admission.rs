@@ -16,7 +16,7 @@ use crate::config::routing_plan::{
 };
 use crate::config::sources::{checked_pattern, policy};
 use crate::config::transforms::route_table;
-use crate::config::{rules, value};
+use crate::config::{AcceptedRisks, Risk, rules, value};
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
@@ -39,13 +39,6 @@ impl DeliveryPlan {
         let mut templates = self.rules.all().iter().filter_map(|it| it.destination.as_ref());
         self.names_destinations
             || templates.any(|it| it.values().next().is_some() && it.can_name(to))
-    }
-
-    /// Whether `max_destinations` may be a default that falls if `on_admission_failure` is changed.
-    pub(crate) fn has_limit_of_template(&self) -> bool {
-        let admission = &self.routing.admission;
-        admission.max_destinations == DEFAULT_MAX_TEMPLATE_TOPICS
-            && (admission.on_failure == OnAdmissionFailure::Error || !admission.written_by_operator)
     }
 }
 
@@ -85,7 +78,7 @@ pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Opt
     if let Some((word, _)) = failures.iter().find(|(_, it)| *it == on_failure)
         && !section.has("on_admission_failure")
     {
-        let note = "if set, it also applies at max_destinations and to an open breaker";
+        let note = "\"dead_letter\" also applies at max_destinations and to an open breaker";
         section.record("on_admission_failure", Used::Implied((*word).into(), note));
     }
     let dead_letter = section.table("dead_letter").map(|entry| read_destination(&entry));
@@ -93,8 +86,7 @@ pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Opt
     if mode_is_bad {
         return None;
     }
-    // With any other policy, the limit decides which rows are sent instead of holding them.
-    let has_many_topics = has_template(source, routing) && on_failure == OnAdmissionFailure::Error;
+    let has_many_topics = has_template(source, routing);
     let usual_limit =
         if has_many_topics { DEFAULT_MAX_TEMPLATE_TOPICS } else { DEFAULT_MAX_DESTINATIONS };
     Some(AdmissionPlan {
@@ -104,6 +96,7 @@ pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Opt
         max_concurrent_destinations: number("max_concurrent_destinations", MAX_CONCURRENT, 64),
         on_failure,
         written_by_operator: section.has("on_admission_failure"),
+        accepts_numeric_names: AcceptedRisks::read(source).has(Risk::NumericName),
         dead_letter: dead_letter.flatten(),
         mirrored: Vec::new(),
     })
@@ -156,6 +149,26 @@ pub(in crate::config) fn warn_of_drops(section: &Section<'_>, plan: &DeliveryPla
     let advice = format!("set {key} = \"dead_letter\" to keep such messages for a replay");
     let admission = section.table_or_empty("routing").table_or_empty("admission");
     admission.warn(key, words(seen, "a policy that loses no message", advice));
+}
+
+/// Refuses the source `section` if the file gives a stream or topic a numeric name.
+pub(in crate::config) fn refuse_numeric_names(section: &Section<'_>, plan: &DeliveryPlan) {
+    let admission = &plan.routing.admission;
+    // A template can have a literal stream beside a topic that a value names, or the reverse.
+    let templates = plan.rules.all().iter().filter_map(|rule| rule.destination.as_ref());
+    let of_rules =
+        templates.map(|it| TopicName::new(&it.stream.to_string(), &it.topic.to_string()));
+    let mut named = plan.literals().into_iter().chain(of_rules);
+    let Some(to) = named.find(|to| admission.refuses_as_numeric(&to.stream, &to.topic)) else {
+        return;
+    };
+    let seen = format!(
+        "{to:#} has a name that Iggy's clients take for a numeric id, so a consumer can get the \
+         messages of another stream or topic"
+    );
+    let remedy = "give the name a prefix, as in \"tenant-7\", and move the consumers to it";
+    let advice = AcceptedRisks::advice(Risk::NumericName, remedy, section);
+    section.fail_here(words(seen, "names that are not numbers", advice));
 }
 
 /// The entries of the mode's list; a list of another mode is a finding.

@@ -4,10 +4,8 @@ use std::cmp::Reverse;
 
 use serde_json::Value;
 
-use super::{DestinationTemplate, RoutingValue, Rule, RuleOrigin, TemplatePiece};
 use crate::config::reader::{Section, words};
 use crate::config::transforms::route_table;
-use crate::config::{AdmissionMode, DeliveryPlan, OnAdmissionFailure};
 
 /// The keys that name a value, each with the start of that value's name in a rule.
 const TOPIC_KEYS: [(&str, &str); 3] =
@@ -146,80 +144,4 @@ pub(in crate::config) fn refuse_mixed_keys(section: &Section<'_>) -> bool {
         format!("{default}remove {removed}, and add this at the end of the file:\n{rules}");
     table.fail(key, words(seen, expected, advice));
     true
-}
-
-/// Warns of a filter that is made of a list and `on_admission_failure = "drop"`, and prints the
-/// rules that replace it.
-pub(in crate::config) fn warn_of_filter_by_admission(section: &Section<'_>, plan: &DeliveryPlan) {
-    let admission = &plan.routing.admission;
-    let drops = admission.written_by_operator && admission.on_failure == OnAdmissionFailure::Drop;
-    if !drops || admission.mode == AdmissionMode::Open {
-        return;
-    }
-    let seen = "\"drop\" also discards wanted messages, while the circuit breaker of their topic \
-                is open and at max_destinations";
-    let advice = match drop_rules(section, plan) {
-        Some((place, rules)) => {
-            format!(
-                "remove mode, denylist and on_admission_failure, and add this {place}:\n{rules}"
-            )
-        }
-        None => {
-            let name = if plan.has_tables { "column.NAME" } else { "field.PATH" };
-            let lines = [format!("when = {{ \"{name}\" = \"PATTERN\" }}"), "drop = true".into()];
-            let rule = rule_text(section, lines);
-            format!(
-                "write a rule of this form for each kind of unwanted message, and only then remove \
-                 on_admission_failure:\n{rule}"
-            )
-        }
-    };
-    let table = section.table_or_empty("routing").table_or_empty("admission");
-    table.warn(
-        "on_admission_failure",
-        words(seen, "a filter that drops only what it names", advice),
-    );
-}
-
-/// The rules that drop exactly what the denylist refuses, and where they belong. That is known only
-/// if one template names all refused destinations.
-fn drop_rules(section: &Section<'_>, plan: &DeliveryPlan) -> Option<(String, String)> {
-    let admission = &plan.routing.admission;
-    let is_unaffected = |rule: &Rule| {
-        let is_admitted = |to: &DestinationTemplate| {
-            to.literal().is_some_and(|to| admission.admits(&to.stream, &to.topic))
-        };
-        let is_written = rule.origin == RuleOrigin::Written;
-        rule.is_default || is_written && rule.destination.as_ref().is_none_or(is_admitted)
-    };
-    let mut rules = plan.rules.all().iter().enumerate().filter(|(_, rule)| !is_unaffected(rule));
-    let (Some((index, rule)), None) = (rules.next(), rules.next()) else { return None };
-    let place = match rule.origin {
-        RuleOrigin::Written => format!("just above rule {}", index + 1),
-        _ => "at the end of the file".to_owned(),
-    };
-    // A rule reads a field after `split` and before the other transforms.
-    let sees_other_value = rule.origin == RuleOrigin::ValueTemplate
-        && (plan.transforms[0].name() != "route" || plan.splits());
-    let to =
-        rule.destination.as_ref().filter(|_| !sees_other_value && rule.conditions.is_empty())?;
-    let mut texts = Vec::new();
-    for entry in admission.entries.iter().filter(|_| admission.mode == AdmissionMode::Denylist) {
-        let mut conditions = Vec::new();
-        for (template, pattern) in [(&to.stream, &entry.stream), (&to.topic, &entry.topic)] {
-            let Some(pattern) = pattern else { continue };
-            let (value, pattern): (&RoutingValue, _) = match &template.0[..] {
-                [TemplatePiece::Text(name)] if name == pattern => continue,
-                [TemplatePiece::Value(value)] => (&value.name, &pattern[..]),
-                [TemplatePiece::Text(start), TemplatePiece::Value(value)] => {
-                    (&value.name, pattern.strip_prefix(start)?)
-                }
-                _ => return None,
-            };
-            conditions.push(format!("{} = {}", quoted(&value.to_string()), quoted(pattern)));
-        }
-        let when = format!("when = {{ {} }}", conditions.join(", "));
-        texts.push(rule_text(section, [when, "drop = true".to_owned()]));
-    }
-    (1..=MAX_PRINTED_RULES).contains(&texts.len()).then(|| (place, texts.join("\n\n")))
 }

@@ -140,14 +140,12 @@ fn the_rules_that_replace_misplaced_keys_can_be_pasted() {
 }
 
 #[test]
-fn a_filter_by_admission_gets_the_rule_that_replaces_it() {
+fn a_filter_by_admission_gets_no_warning() {
     let filter = "topic_column = 'kind'\n[[rules]]\nwhen.'column.kind' = 'a'\ntopic = 'b'\n\
                   [sources.x.routing.admission]\nmode = 'denylist'\n\
                   denylist = [{ stream = 's', topic = 'debug.*' }]\non_admission_failure = 'drop'";
     let warnings = warnings(CAPTURE, filter);
-    let warning = warnings.iter().find(|it| it.seen.contains("wanted messages")).unwrap();
-    let rule = "[[sources.x.routing.rules]]\nwhen = { \"column.kind\" = \"debug.*\" }\ndrop = true";
-    assert!(warning.advice.ends_with(rule), "{warning}");
+    assert!(!warnings.iter().any(|it| it.key.ends_with("on_admission_failure")));
 }
 
 #[test]
@@ -166,6 +164,8 @@ fn a_template_raises_the_default_limit_of_destinations() {
         file_source(&format!("[[rules]]\ntopic = '{topic}'")).routing.admission.max_destinations
     };
     assert_eq!([limit("all"), limit("{field.type}")], [256, 4096]);
+    let drops = "admission.on_admission_failure = 'drop'\n[[rules]]\ntopic = '{field.type}'";
+    assert_eq!(file_source(drops).routing.admission.max_destinations, 4096);
 }
 
 proptest! {

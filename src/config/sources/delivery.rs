@@ -7,14 +7,14 @@ use std::time::Duration;
 use twox_hash::XxHash3_64;
 
 use super::{
-    SourceTable, check_retry_order, policy, read_batch_bytes, read_cluster_key,
-    read_on_corrupt_state,
+    SourceTable, check_retry_order, read_batch_bytes, read_cluster_key, read_on_corrupt_state,
 };
 use crate::config::budget::LARGEST_ROUTED_SEND;
 use crate::config::describe::keys;
-use crate::config::reader::words;
+use crate::config::reader::{Section, words};
 use crate::config::route_assertions::read_tests;
 use crate::config::routed::Dialect;
+use crate::config::routing_plan::Durability;
 use crate::config::value::show_duration;
 use crate::config::{
     DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, column_rules, routing, rules, transforms,
@@ -60,7 +60,7 @@ pub(super) fn read(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Opt
         let rules = Arc::new(rules);
         let mut plan = DeliveryPlan { rules, transforms, has_tables, columns, ..plan };
         routing::complete(section, &mut plan);
-        rules::advice::warn_of_filter_by_admission(section, &plan);
+        refuse_volatile_topic_defaults(section, &plan);
         routing::admission::warn_of_drops(section, &plan);
         plan.on_row_moved = routing::moves::read(section, &plan, takes("capture_operations"));
         plan
@@ -96,7 +96,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
     Some(DeliveryPlan {
         accepted_risks: crate::config::AcceptedRisks::read(section),
         auto_create: section.boolean_or("auto_create", true),
-        require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
+        require_durable: read_require_durable(table),
         max_batch_bytes: batch_bytes.unwrap_or(1 << 20),
         max_send_bytes: batch_bytes.unwrap_or(LARGEST_ROUTED_SEND),
         max_in_flight_batches: batches,
@@ -132,6 +132,32 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         to: to?.1?,
         routing: routing?,
     })
+}
+
+/// No routed source sends a message again that its topic has acked and then lost. Only generated
+/// messages are therefore safe in a topic that acks from memory.
+fn read_require_durable(table: &SourceTable<'_>) -> RequireDurable {
+    let (word, default) = match table.kind {
+        "random" => ("off", RequireDurable::Off),
+        _ => ("refuse", RequireDurable::Refuse),
+    };
+    table.section.record_default("require_durable", word);
+    table.section.choice("require_durable", &REQUIRE_DURABLE).unwrap_or(default)
+}
+
+/// Refuses a source that would create topics to which it may not send.
+fn refuse_volatile_topic_defaults(section: &Section<'_>, plan: &DeliveryPlan) {
+    let is_volatile = plan.routing.topic_defaults.durability == Durability::Replicated;
+    if is_volatile && plan.require_durable == RequireDurable::Refuse {
+        let seen = "durability = \"replicated\" creates topics that ack from memory, so a crash of \
+                    Iggy can lose messages";
+        let advice = format!(
+            "remove durability from topic_defaults; or accept the risk with require_durable = \
+             \"warn\" in [{}]",
+            section.path()
+        );
+        section.fail("require_durable", words(seen, "topics that are durable", advice));
+    }
 }
 
 /// See [`DeliveryPlan::exactly_once`].

@@ -166,6 +166,7 @@ pub(super) fn read(
                 let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
                 if let Some((mut delivery, source)) = read(&table).filter(|_| named) {
                     delivery.update_rules();
+                    super::routing::admission::refuse_numeric_names(&section, &delivery);
                     let mut plan =
                         RoutedPlan { kind, delivery: Arc::new(delivery), source, import_state };
                     super::transforms::lint::check(&section, &plan);

@@ -160,6 +160,14 @@ impl DeliveryPlan {
         if let Some(to) = plan.targets().find(|to| admission.is_mirrored(&to.stream, &to.topic)) {
             return Err(format!("the mapping names {to}, which a mirror writes to or reads"));
         }
+        let is_numeric = |to: &&TopicName| admission.refuses_as_numeric(&to.stream, &to.topic);
+        if let Some(to) = plan.targets().find(is_numeric) {
+            return Err(format!(
+                "the mapping names {to}, which Iggy's clients take for a numeric id, so a consumer \
+                 can get the messages of another topic; give the name a prefix, or accept the \
+                 risk with accept_risks = [\"numeric_name\"] in the source"
+            ));
+        }
         let named = plan.literals().len();
         let limit = admission.max_destinations;
         if named > limit as usize {

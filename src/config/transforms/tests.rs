@@ -9,7 +9,8 @@ const HEAD: &str = "[daemon]\nstate_dir = \"/s\"\n\
     [clusters.a]\naddress = \"10.0.0.1:1\"\ntoken = \"t\"\n\
     [clusters.b]\naddress = \"10.0.0.2:1\"\ntoken = \"t\"\n\
     [sources.m]\nkind = \"iggy\"\nfrom = \"a\"\nto = \"b\"\n\
-    include = [{ stream = \"s\", topic = \"mirrored\" }]\n[sources.x]\nto = \"b\"\n";
+    include = [{ stream = \"s\", topic = \"mirrored\" }]\n[sources.x]\nto = \"b\"\n\
+    accept_risks = [\"numeric_name\"]\n";
 const BOUND: &str = "stream = \"s\"\ntopic = \"t\"\n";
 const CAPTURE: &str = "kind = \"postgres_cdc\"\nconnection = \"host=h user=u\"\ntables = \"*\"\n";
 const ROUTE: &str = "transforms.route.topic_field = \"a.b\"\n\
@@ -291,4 +292,29 @@ fn a_list_takes_every_valid_name_and_only_names_are_created() {
     assert_eq!(literals(&plan), ["s/t", "s/order:paid", "s/orders/create", "s/ü b"]);
     assert!(plan.routing.admission.admits("s", "user.created"));
     assert!(!plan.routing.admission.admits("s", "users"));
+}
+
+#[test]
+fn a_numeric_name_in_the_file_or_in_a_fetched_mapping_is_refused() {
+    let head = HEAD.replace("\"numeric_name\"", "");
+    let parse = |keys: &str| {
+        Config::parse(&format!("{head}kind = 'random'\n{keys}"), "t.toml", &SystemSecrets)
+    };
+    let in_template = "transforms.route = { topic_field = 'a', default_stream = '7', \
+                       topic_template = 'e.{value}' }";
+    for keys in ["stream = 's'\ntopic = '+7'", in_template, &format!("{ROUTE}{MAPPING}")] {
+        let error = parse(keys).expect_err(keys).to_string();
+        assert!(error.contains("accept_risks = [\"numeric_name\"] in [sources.x]"), "{error}");
+    }
+    let mut config = parse(&format!("{ROUTE}{URL}")).unwrap();
+    let mut plan = Arc::unwrap_or_clone(config.routed.remove(0).delivery);
+    assert!(plan.extend_mapping(br#"{"a": "7"}"#).unwrap_err().contains("numeric id"));
+}
+
+#[test]
+fn only_generated_messages_may_go_to_a_volatile_topic_by_default() {
+    let volatile = format!("{BOUND}routing.topic_defaults.durability = 'replicated'\n");
+    assert_one_error(&format!("{CAPTURE}{volatile}"), "require_durable = \"warn\"");
+    plan(&format!("{CAPTURE}{volatile}require_durable = 'warn'"));
+    assert_eq!(plan(BOUND).require_durable, crate::config::RequireDurable::Off);
 }

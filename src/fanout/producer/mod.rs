@@ -330,13 +330,6 @@ impl Producer {
         volatile.map(|entry| entry.topic.clone()).collect()
     }
 
-    /// The destinations that have messages of this source, and a name that is all digits.
-    pub(crate) fn numeric_destinations(&self) -> Vec<&TopicName> {
-        let entries = self.destinations.all().map(|(_, entry)| entry);
-        let used = entries.filter(|it| it.is_live() && (it.has_acked || it.is_restored));
-        used.map(|entry| &entry.topic).filter(|name| name.has_numeric_part()).collect()
-    }
-
     /// Describes, for status, the reduced size limit of sends, if the destination has closed
     /// connections on larger ones.
     pub(crate) fn describe_send_limit(&self, now: Millis) -> Option<String> {

@@ -82,15 +82,16 @@ impl Producer {
     /// Gives the topics of earlier runs their places. The topics that the configuration names come
     /// on top, so that a new one displaces none.
     pub(crate) fn restore_places(&mut self, now: Millis, saved: &BTreeMap<TopicName, u64>) {
+        let admission = &self.plan.routing.admission;
         let mut established = Vec::new();
         for name in saved.keys() {
             match self.entry_named(name) {
+                None if admission.refuses_as_numeric(&name.stream, &name.topic) => {}
                 Some(configured) => self.destinations.count_toward_limit(configured),
                 None if self.plan.can_choose(name) => established.push(name),
                 None => {}
             }
         }
-        let admission = &self.plan.routing.admission;
         let limit = admission.max_destinations as usize;
         let count = established.len();
         if count > limit {
@@ -101,7 +102,7 @@ impl Producer {
         }
         let restored = established.into_iter().map(|name| self.destinations.restore(name));
         let restored = BTreeSet::from_iter(restored);
-        // A message that is dropped or made a dead letter cannot take a place that proves free.
+        // A message that is made a dead letter cannot take a place that proves free.
         if disposition(admission, Reason::Cap) != Disposition::Keep && !restored.is_empty() {
             self.places.uncounted = restored;
             self.places.counting_until = Some(now + MAX_COUNTING_TIME);

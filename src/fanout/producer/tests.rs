@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 use crate::config::DeliveryPlan;
 use crate::fanout::admission::dead_letter_headers;
-use crate::fanout::fixture::{plan, route, routed, row};
+use crate::fanout::fixture::{plan, route, routed, routed_with, row};
 use crate::fanout::route::Routed;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
@@ -368,13 +368,13 @@ fn a_reused_offset_is_a_loss_only_if_a_crash_can_explain_it() {
 
 #[test]
 fn what_is_not_durable_is_told_or_refused() {
-    let mut world = World::new(&plan("stream = \"s\"\ntopic = \"t\""));
+    let mut world = World::new(&plan("stream = \"s\"\ntopic = \"t\"\nrequire_durable = \"warn\""));
     world.options.clear();
     world.batch(&[(1, "x")]);
     world.run();
     assert_eq!(world.ids("s/t"), [1]);
     assert!(world.told().contains("topic s/t is not durable"));
-    let strict = plan("stream = \"s\"\ntopic = \"t\"\nrequire_durable = \"refuse\"");
+    let strict = plan("stream = \"s\"\ntopic = \"t\"");
     let mut world = World::new(&strict);
     let durable = std::mem::take(&mut world.options);
     world.batch(&[(1, "x")]);
@@ -480,15 +480,16 @@ fn a_message_that_fits_no_frame_is_rejected_before_sending() {
 
 #[test]
 fn a_breaker_with_nothing_behind_it_does_not_stay_open() {
-    let drop = "[sources.shop.routing.admission]\non_admission_failure = \"drop\"\n\
-                startup_prewarm_deadline = \"1h\"";
-    let mut world = World::new(&routed(drop));
+    let letters = "[sources.shop.routing.admission]\non_admission_failure = \"dead_letter\"\n\
+                   dead_letter = { stream = \"d\", topic = \"dead\" }\n\
+                   startup_prewarm_deadline = \"1h\"";
+    let mut world = World::new(&routed(letters));
     world.broken.insert("look default/unknown".into(), Failure::TimedOut);
     world.producer.start(world.now);
     world.later(8);
     assert_eq!(world.producer.counters().circuits_open, 1);
-    let dropped = world.write(1, &[None, None, None]);
-    assert_eq!(dropped, Routed::Dropped(Some(Reason::CircuitOpen)));
+    let refused = world.write(1, &[None, None, None]);
+    assert!(matches!(refused, Routed::DeadLetter(_, Reason::CircuitOpen)));
     world.broken.clear();
     world.later(1);
     assert_eq!(world.producer.counters().circuits_open, 0);

@@ -148,7 +148,9 @@ fn configuration(rng: &mut Rng, has_tables: bool) -> (String, Arc<DeliveryPlan>)
         text += &(transforms.concat() + &admission(rng));
         // The text is part of the hashed transcript, so the webhook's token is only in this copy.
         let with_token = text.replace("kind = 'http'\n", "kind = 'http'\ntoken = 't'\n");
-        let parsed_text = with_token.replace("fields = ['kind']", STAND_IN_FOR_KIND);
+        // That release admitted numeric names.
+        let accepting = with_token.replace("to = 'w'\n", "to = 'w'\naccept_risks = ['numeric_name']\n");
+        let parsed_text = accepting.replace("fields = ['kind']", STAND_IN_FOR_KIND);
         if let Ok(mut config) = Config::parse(&parsed_text, "t.toml", &SystemSecrets) {
             return (text, with_kind_deleted(config.routed.remove(0).delivery));
         }
@@ -311,7 +313,9 @@ fn transcript(seed: u64) -> String {
     }
     let outcomes = producer.outcomes.entries().iter();
     let outcomes = Vec::from_iter(outcomes.map(|it| (it.outcome.as_str(), it.reason, it.count)));
-    log + &format!("{:?} {outcomes:?}\n", producer.router.counters())
+    // That release had no counter for numeric names, which is the last one and stays at 0.
+    let counters = format!("{:?}", producer.router.counters()).replace(", 0]", "]");
+    log + &format!("{counters} {outcomes:?}\n")
 }
 
 #[test]

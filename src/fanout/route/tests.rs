@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::DeliveryPlan;
-use crate::fanout::fixture::{Row, plan, route, routed, row};
+use crate::fanout::fixture::{Row, plan, route, routed, routed_with, row};
 use crate::fanout::partition::{NOWHERE, hash};
 
 const COLUMNS: [(&str, bool); 4] =
@@ -64,7 +64,7 @@ fn ready(world: &mut World, dest: DestId, partitions: u32) {
 
 #[test]
 fn columns_name_the_destination_and_null_means_the_default_of_that_part() {
-    let mut world = World::new(&routed(""));
+    let mut world = World::new(&routed_with("accept_risks = ['numeric_name']"));
     for (topic, stream, expected) in [
         (Some("login"), Some("identity"), "identity/login"),
         (None, Some("identity"), "identity/unknown"),
@@ -82,7 +82,7 @@ fn columns_name_the_destination_and_null_means_the_default_of_that_part() {
         assert_eq!(world.name(routed), expected);
     }
     let counters = *world.router.counters();
-    assert_eq!((counters.unmatched_default, counters.rejected), (3, [0; 7]));
+    assert_eq!((counters.unmatched_default, counters.rejected), (3, [0; Reason::ALL.len()]));
     assert_eq!(world.table.live(), 7, "case variants are not merged");
 }
 
@@ -225,7 +225,7 @@ fn a_row_that_names_the_dead_letter_topic_is_judged_like_any_other() {
 }
 
 #[test]
-fn a_full_table_holds_unless_the_operator_wrote_otherwise() {
+fn a_full_table_holds_also_if_the_policy_drops() {
     let cap = "[sources.shop.routing.admission]\nmax_destinations = 2\n";
     for (more, mode) in [
         ("", "open"),
@@ -253,8 +253,7 @@ fn a_full_table_holds_unless_the_operator_wrote_otherwise() {
     // The default takes a place once it is used.
     world.place(None, None);
     world.place(Some("a"), Some("s"));
-    let dropped = world.place(Some("b"), Some("s"));
-    assert_eq!(dropped, Routed::Dropped(Some(Reason::Cap)));
+    assert!(matches!(world.place(Some("b"), Some("s")), Routed::Held(_, _, Reason::Cap)));
 }
 
 #[test]
@@ -279,7 +278,7 @@ fn an_open_breaker_holds_and_never_goes_elsewhere() {
         matches!(world.place(Some("t"), Some("s")), Routed::Destination(there, _) if there == dest)
     );
     open(&mut world);
-    assert_eq!(world.place(Some("t"), Some("s")), Routed::Dropped(Some(Reason::CircuitOpen)));
+    assert!(matches!(world.place(Some("t"), Some("s")), Routed::Held(_, _, Reason::CircuitOpen)));
 }
 
 #[test]
@@ -320,7 +319,8 @@ fn keys_choose_partitions_once_these_are_known() {
     assert_eq!(known(&mut world, None), KeyChoice::Partition(0), "the turn of the first");
     world.table.at_mut(dest).turn = 3;
     assert_eq!(known(&mut world, None), KeyChoice::Partition(1));
-    assert_eq!(world.router.counters().rejected, [0; 7], "a missing key is no error");
+    let rejected = world.router.counters().rejected;
+    assert_eq!(rejected, [0; Reason::ALL.len()], "a missing key is no error");
 }
 
 #[test]

@@ -423,13 +423,14 @@ fn refused(refusal: &MessageListRefusal, is_lines: bool) -> HttpReply {
         Reason::CircuitOpen => "its circuit breaker is open",
         Reason::PartitionIdOutOfRange => "its topic has no such partition",
         Reason::TooLarge => "the message is too large for Iggy",
+        Reason::NumericName => "Iggy's clients would take its name for a numeric id",
     };
     let field =
         refusal.routing_field_description.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
     let code = reason.as_str();
     let text = format!("the destination of {subject} is not admitted: {why} ({code}){field}");
     match reason {
-        Reason::Cap | Reason::CircuitOpen => HttpReply::Unavailable(text),
+        Reason::Cap | Reason::CircuitOpen | Reason::NumericName => HttpReply::Unavailable(text),
         _ => HttpReply::Refused(text),
     }
 }

@@ -21,7 +21,7 @@ use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::MAX_DESTINATIONS;
 use crate::statefile::routed::{DeliveryState, RoutedState};
-use crate::status::{numeric_names, reason};
+use crate::status::reason;
 use crate::time::{Millis, Now};
 
 /// How long status keeps showing the note that messages may have been repeated.
@@ -42,7 +42,6 @@ pub(super) struct FeedDelivery {
     awaited_save_generation: Option<u64>,
     /// When and why `exactly_once` last could not rule out that messages were repeated.
     possible_repeats_note: Option<(Millis, String)>,
-    has_logged_numeric_names: bool,
     drain: Option<Drain>,
 }
 
@@ -69,7 +68,6 @@ impl FeedDelivery {
             last_error: String::new(),
             awaited_save_generation: None,
             possible_repeats_note: None,
-            has_logged_numeric_names: false,
             drain: None,
         }
     }
@@ -292,18 +290,6 @@ impl FeedDelivery {
             self.awaited_save_generation = Some(self.request_immediate_save(ctx));
         } else if self.has_state_file_entry {
             self.request_save(ctx);
-        }
-        self.log_numeric_names(ctx);
-    }
-
-    /// Warns once if a destination in use has a name that is all digits.
-    pub fn log_numeric_names(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.has_logged_numeric_names
-            && let Some(seen) = numeric_names::describe(&self.producer.numeric_destinations())
-        {
-            self.has_logged_numeric_names = true;
-            let code = reason::NUMERIC_NAME.code;
-            self.log(ctx, true, format!("{code}: {seen}; `tidegate status` shows what to do"));
         }
     }
 

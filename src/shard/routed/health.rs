@@ -169,6 +169,7 @@ fn reason_of(obstacle: DeliveryObstacle) -> Reason {
         DeliveryObstacle::Refused(refusal) => match refusal {
             Refusal::Denylist | Refusal::Unknown => reason::DESTINATION_REFUSED,
             Refusal::InvalidName => reason::INVALID_NAME,
+            Refusal::NumericName => reason::NUMERIC_NAME,
             Refusal::Cap => reason::TOO_MANY_DESTINATIONS,
             Refusal::PartitionIdOutOfRange => reason::NO_SUCH_PARTITION,
             Refusal::TooLarge => reason::HELD_TOO_LARGE,

@@ -46,7 +46,7 @@ use crate::status::admin_command::{Abandon, Refused, SnapshotOrder};
 use crate::status::losses::Loss;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::report::RoutedReport;
-use crate::status::{Status, numeric_names, reason};
+use crate::status::{Status, reason};
 use crate::time::{Millis, Now};
 
 /// A source with a backlog asks to keep each batch open for some extra time. The interval between
@@ -154,7 +154,6 @@ impl RoutedFeed {
             outcomes.record((MessageOutcome::Lost, "gap"), 1, || gap.why.clone());
         }
         delivery.restore_tails(ctx.now, saved_tails.as_ref());
-        delivery.log_numeric_names(ctx);
         RoutedFeed {
             id,
             has_reset_gap: reset_gap.is_some(),
@@ -409,8 +408,6 @@ impl RoutedFeed {
             *status.gaps.get_or_insert(0) += 1;
         }
         let condition = health.current_condition(&self.runner.condition, now);
-        let condition =
-            condition.or_problem(|| numeric_names::problem(plan, &producer.numeric_destinations()));
         RoutedReport {
             id: self.id,
             source: plan.key.clone(),

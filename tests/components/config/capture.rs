@@ -168,7 +168,7 @@ fn a_bound_source_has_every_default() {
     let waits = (plan.delivery.retry_interval, plan.delivery.max_retry_interval);
     assert_eq!(waits, (Duration::from_secs(1), Duration::from_secs(30)));
     assert_eq!((plan.delivery.max_in_flight_batches, plan.delivery.max_batch_bytes), (8, 1 << 20));
-    assert_eq!(plan.delivery.require_durable, RequireDurable::Warn);
+    assert_eq!(plan.delivery.require_durable, RequireDurable::Refuse);
     assert_eq!(plan.delivery.on_corrupt_state, OnCorruptState::Fail);
     let routing = plan.routing.clone();
     assert_eq!(routing.bound, Some(TopicName::new("commerce", "changes")));
@@ -205,7 +205,7 @@ retry_interval = "10ms"
 max_retry_interval = "1s"
 max_in_flight_batches = 2
 max_batch_bytes = "64KiB"
-require_durable = "refuse"
+require_durable = "warn"
 on_corrupt_state = "reset"
 [sources.my-shop.routing]
 partition_by = "identity"
@@ -233,7 +233,7 @@ startup_prewarm_deadline = "5s"
     let column = EnvelopePlan::Column { column: "body".into(), format: PayloadFormat::Jsonb };
     assert_eq!(plan.envelope, column);
     assert_eq!((plan.delivery.max_in_flight_batches, plan.delivery.max_batch_bytes), (2, 64 << 10));
-    assert_eq!(plan.delivery.require_durable, RequireDurable::Refuse);
+    assert_eq!(plan.delivery.require_durable, RequireDurable::Warn);
     assert_eq!(plan.delivery.on_corrupt_state, OnCorruptState::Reset);
     let routing = plan.routing.clone();
     assert_eq!(routing.partition_by, PartitionBy::Identity);

@@ -47,28 +47,34 @@ fn a_template_has_room_for_thousands_of_topics() {
 }
 
 #[test]
-fn names_of_digits_get_a_warning_until_they_have_a_prefix() {
+fn numeric_names_are_refused_until_they_are_accepted_or_have_a_prefix() {
     let rig = Rig::new(&route("{value}"));
     let daemon = rig.start();
-    rig.post(NDJSON, events(["7", "8", "orders "])).assert(200, "");
-    let advice = "topic_template = \"topic-{value}\"";
-    let said = |command: &[&str]| {
-        let warns = |it: &(i32, String)| it.1.contains("hooks/7, hooks/8: Iggy's clients");
-        let (code, text) =
-            eventually(limit(), "a warning", || Some(rig.run(command)).filter(warns));
-        assert!(code == 0 && text.contains(advice) && text.contains("renames"), "{text}");
-        text
-    };
-    assert!(said(&["status", "hooks"]).contains("hooks/\"orders \""));
-    said(&["check", "--offline"]);
-    assert_eq!(daemon.says("numeric_name").matches("numeric id").count(), 1);
+    for name in ["7", "+7"] {
+        rig.post(NDJSON, events([name])).assert(503, "numeric_name");
+        assert!(rig.broker.dump("hooks", name, 0, 0, 1).is_err(), "no topic is created");
+    }
     daemon.stop();
+
+    let accepting = format!("accept_risks = ['numeric_name']\n{}", route("{value}"));
+    rig.configure(&[("hooks", "/events", &accepting)]);
+    let daemon = rig.start();
+    rig.post(NDJSON, events(["7", "8", "orders "])).assert(200, "");
+    eventually(limit(), "a quoted name", || {
+        when(rig.run(&["status", "hooks"]).1.contains("hooks/\"orders \""))
+    });
+    daemon.stop();
+    assert!(!rig.run(&["check", "--offline"]).1.contains("numeric_name"));
+
+    rig.configure(&[("hooks", "/events", &route("{value}"))]);
+    let (code, text) = rig.run(&["check", "--offline"]);
+    assert!(code != 0 && text.contains("hooks/7, hooks/8: Iggy's clients"), "{text}");
+    assert!(text.contains("topic_template = \"topic-{value}\""), "{text}");
 
     rig.configure(&[("hooks", "/events", &route("topic-{value}"))]);
     let _daemon = rig.start();
+    rig.post(NDJSON, events(["7"])).assert(200, "");
     for command in ["status", "check"] {
         assert!(!rig.run(&[command]).1.contains("numeric_name"), "{command}");
     }
-    rig.configure(&[("hooks", "/events", "stream = \"hooks\"\ntopic = \"2027\"")]);
-    assert!(rig.run(&["check", "--offline"]).1.contains("numeric_name: hooks/2027"));
 }

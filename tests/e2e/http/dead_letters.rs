@@ -175,7 +175,8 @@ fn a_replay_keeps_the_order_of_a_key_whose_letters_lie_in_several_partitions() {
     // Without a key the letters take turns among the partitions, as all did in earlier releases.
     for (key, used_partitions) in [("null", 3), ("7", 1)] {
         let rig = Rig::new(&routed("lamp = 'lamps'", unwrap, "dead_letter"));
-        assert!(rig.broker.create_topic("hooks", "dead", 3));
+        let durable = [("durability", "persisted")];
+        assert_eq!(rig.broker.create_topic_with("hooks", "dead", 3, &durable), Ok(true));
         let _daemon = rig.start();
         let numbers: Vec<String> = (0..12).map(|number: u32| number.to_string()).collect();
         for number in &numbers {

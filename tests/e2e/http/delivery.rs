@@ -125,7 +125,7 @@ fn a_source_that_cannot_start_answers_503() {
 
 #[test]
 fn a_topic_that_acks_from_memory_is_named_and_its_loss_is_found_after_a_restart() {
-    let rig = Rig::new(BOUND);
+    let rig = Rig::new(&format!("require_durable = 'warn'\n{BOUND}"));
     assert!(rig.broker.create_topic("hooks", "all", 1));
     let daemon = rig.start();
     rig.post("", "first").assert(200, "");

@@ -395,7 +395,8 @@ fn two_sites_share_a_topic_as_routed_mirrors() {
         let routed = format!(
             "{clusters}[sources.mirror]\nkind = 'iggy'\nfrom = 'up'\nto = 'down'\n\
              include = [{{ stream = {stream:?}, topic = {topic:?} }}]\nexactly_once = true\n\
-             initial_offset = {initial_offset}\nrouting.topic_defaults.partitions_count = 1\n"
+             initial_offset = {initial_offset}\nrouting.topic_defaults.partitions_count = 1\n\
+             require_durable = 'warn'\n"
         );
         std::fs::write(rig.home.config_file(), routed).expect("the configuration");
         Daemon::start_written(&rig.home, &[])

@@ -34,7 +34,7 @@ const LETTERS: &str = "on_admission_failure = \"dead_letter\"\n\
                        dead_letter = { stream = \"$stream\", topic = \"dead\" }\n";
 
 #[test]
-fn a_full_table_of_destinations_holds_in_every_mode_unless_the_operator_wrote_otherwise() {
+fn a_full_table_of_destinations_holds_in_every_mode_unless_the_policy_makes_dead_letters() {
     let mut stage = Stage::new(EVENTS, PLAIN);
     let modes = [
         ("open", ""),
@@ -72,15 +72,15 @@ fn a_full_table_of_destinations_holds_in_every_mode_unless_the_operator_wrote_ot
             assert_eq!(letter.text("tidegate_stream"), stage.stream_of(&letters));
             assert_eq!(letter.text("table"), "public.events");
         }
-        for key in [&drop, &letters] {
-            stage.wait_confirmed_of(&mut daemon, key);
-            stage.running(&mut daemon, key);
-        }
+        stage.wait_confirmed_of(&mut daemon, &letters);
+        stage.running(&mut daemon, &letters);
         for key in [&hold, &drop, &letters] {
             stage.rejected(&mut daemon, key, "cap", 3);
         }
-        stage.degraded(&mut daemon, &hold, &["destination_refused", "cap", "/b"]);
-        assert!(stage.confirmed_of(&hold) < stage.insert_lsn(), "{hold}");
+        for key in [&hold, &drop] {
+            stage.degraded(&mut daemon, key, &["destination_refused", "cap", "/b"]);
+            assert!(stage.confirmed_of(key) < stage.insert_lsn(), "{key}");
+        }
     }
     // What is held is not confirmed, however much log is written.
     stage.pg.sql("select pg_switch_wal()");
@@ -109,7 +109,7 @@ fn an_established_topic_keeps_its_place_after_a_crash_in_a_flood() {
 }
 
 #[test]
-fn check_warns_of_an_integer_column_that_names_streams() {
+fn check_refuses_an_integer_column_that_names_streams() {
     let sql = "create domain tenant as int; \
                create table events (id bigint primary key, tenant_id tenant, kind text)";
     let mut stage = Stage::new(sql, PLAIN);
@@ -118,10 +118,12 @@ fn check_warns_of_an_integer_column_that_names_streams() {
     stage.add_source("text", &source("text", ""));
     let file = stage.home.config_file();
     std::fs::write(&file, stage.config()).unwrap();
-    let (_, said, _) = stage.home.run(&["check", "--config", file.to_str().unwrap()]);
+    let (code, out, err) = stage.home.run(&["check", "--config", file.to_str().unwrap()]);
     let rule = "`stream = \"tenant-{column.tenant_id}\"` and `topic = \"{column.kind}\"` in \
                 [[sources.typed.routing.rules]]";
-    assert!(said.contains(rule) && said.matches("numeric_name").count() == 1, "{said}");
+    let said = out + &err;
+    assert!(code != 0 && said.contains(rule), "{said}");
+    assert_eq!(said.matches(": numeric_name").count(), 1, "{said}");
 }
 
 /// Row 1 was committed behind `before` and may be confirmed; row 2 is held.

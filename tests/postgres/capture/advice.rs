@@ -298,7 +298,7 @@ fn held_rows_are_abandoned_or_dropped() {
 
 #[test]
 fn a_topic_that_is_not_durable() {
-    let stage = Stage::new(ORDERS, &format!("{BOUND}require_durable = \"refuse\""));
+    let stage = Stage::new(ORDERS, BOUND);
     let Some(control) = stage.switches("a_topic_that_is_not_durable") else { return };
     let options = [("durability", "replicated")];
     control.create_topic_with(&stage.stream, "orders", 1, &options).expect("a topic");

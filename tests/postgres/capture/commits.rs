@@ -408,8 +408,10 @@ fn named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_o
 #[test]
 fn a_topic_that_may_forget_is_told_or_refused_as_written() {
     let test = "a_topic_that_may_forget_is_told_or_refused_as_written";
-    let mut stage = Stage::new(ORDERS, &format!("{BOUND}require_durable = \"refuse\""));
-    for (key, require) in [("warn", ""), ("off", "require_durable = \"off\"")] {
+    let mut stage = Stage::new(ORDERS, BOUND);
+    for (key, require) in
+        [("warn", "require_durable = \"warn\""), ("off", "require_durable = \"off\"")]
+    {
         stage.add_source(key, &format!("{BOUND}{require}"));
     }
     let Some(control) = stage.switches(test) else { return };

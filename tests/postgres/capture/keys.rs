@@ -154,7 +154,7 @@ fn check_and_the_log_say_what_a_consumer_would_miss() {
     let with_headers = format!("{released}\nrow_headers = true");
     assert!(Stage::new(sql, &with_headers).checked("row_move_identity").0.is_some());
     let stage = Stage::new(sql, "tables = ['t']\nstream = '$stream'\ntopic = 'a'");
-    stage.pair.down.create_topic(&stage.topic("a"), 3);
+    stage.pair.down.create_durable_topic(&stage.topic("a"), 3);
     assert!(stage.checked("unordered").0.is_some());
     let daemon = stage.streaming();
     eventually(limit(), "a warning", || {

@@ -136,7 +136,8 @@ fn every_type_gives_the_expected_name_and_keeps_the_partition_of_its_text() {
         ),
     );
     let keys = format!(
-        "tables = {:?}\n[sources.$key.routing]\ntopic_column = \"v\"\n\
+        "tables = {:?}\naccept_risks = [\"numeric_name\"]\n\
+         [sources.$key.routing]\ntopic_column = \"v\"\n\
          partition_key_column = \"v\"\ndefault_topic = \"other\"\ndefault_stream = \"$stream\"\n\
          topic_defaults.partitions_count = 5",
         each(|n, _, _| format!("t{n}"))

@@ -208,7 +208,7 @@ fn a_deleted_topic_is_named_while_the_others_flow() {
     let source = routed("").replacen("degraded", "auto_create = false\ndegraded", 1);
     let stage = Stage::new(EVENTS, &source);
     for topic in ["a", "b", "unknown"] {
-        stage.pair.down.create_topic(&stage.topic(topic), 1);
+        stage.pair.down.create_durable_topic(&stage.topic(topic), 1);
     }
     let mut daemon = stage.streaming();
     write(&stage, 0..4);
@@ -227,7 +227,7 @@ fn a_deleted_topic_is_named_while_the_others_flow() {
     let (code, body) = daemon.get("/readyz").expect("an answer");
     assert_eq!(code, 503, "{body}");
     throughout(Duration::from_millis(700), "the slot waits", || stage.confirmed() < held);
-    stage.pair.down.create_topic(&stage.topic("b"), 1);
+    stage.pair.down.create_durable_topic(&stage.topic("b"), 1);
     let late = [5, 7, 9, 11, 13, 15, 17, 19];
     in_order(&rows(&stage, &mut daemon, "b", &late));
     stage.wait_confirmed_of(&mut daemon, "shop");

@@ -170,6 +170,7 @@ fn a_truncate_reaches_a_topic_that_got_its_first_row_just_before_a_kill() {
     let source = SOURCE
         .replace("stream_template", "default_stream")
         .replace("topic_template = \"{table}\"", "default_topic = 'other'\ntopic_column = 'id'");
+    let source = format!("accept_risks = ['numeric_name']\n{source}");
     // Only the snapshot sends the row, so nothing names its topic again once the table is gone.
     let sql = "create table t (id int primary key); insert into t values (7)";
     let stage = Stage::new(sql, &source);

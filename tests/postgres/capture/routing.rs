@@ -257,6 +257,7 @@ const NAMED: &str = "insert into events values (1, null), (2, ''), (3, '  '), (4
 fn by_kind(more: &str) -> String {
     format!(
         "tables = [\"public.events\"]\ncapture_operations = [\"INSERT\"]\n\
+         accept_risks = [\"numeric_name\"]\n\
          [sources.$key.routing]\ntopic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
          default_stream = \"$stream\"\n{more}"
     )

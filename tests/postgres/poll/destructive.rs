@@ -180,7 +180,7 @@ fn routed_by_note(mode: &str) -> Stage {
     );
     let stage = stage_with(QUEUE, &keys);
     stage.pg.sql("create index on orders (id) where not done");
-    stage.pair.down.create_topic(&stage.topic("orders"), 1);
+    stage.pair.down.create_durable_topic(&stage.topic("orders"), 1);
     stage
 }
 
@@ -204,7 +204,7 @@ fn a_failing_topic_holds_only_its_own_rows_also_across_a_kill() {
         until(&stage, left, "1,3,6,9");
         expect(&stage, &mut daemon, [2, 4, 5, 7, 8, 10]);
 
-        stage.pair.down.create_topic(&stage.topic("late"), 1);
+        stage.pair.down.create_durable_topic(&stage.topic("late"), 1);
         until(&stage, LEFT, "0");
         assert_eq!(ids(&stage.got("late")), [1, 3, 6, 9]);
         stage.reason(&mut daemon, "");
@@ -229,7 +229,7 @@ fn the_backlog_of_a_failing_topic_stays_in_the_table_and_out_of_the_buffers() {
     until(&stage, LEFT, &(BACKLOG + 1).to_string());
     eventually(limit(), "no more buffers", || when(buffered(stage.source(&daemon)?)? <= before));
 
-    stage.pair.down.create_topic(&stage.topic("late"), 1);
+    stage.pair.down.create_durable_topic(&stage.topic("late"), 1);
     until(&stage, LEFT, "0");
     assert!(ids(&stage.got("late")).into_iter().eq((1..=BACKLOG).chain([BACKLOG + 2])));
 }

@@ -56,7 +56,7 @@ fn check_refuses_a_standby() {
 #[test]
 fn check_warns_if_rows_of_one_key_may_reach_different_partitions() {
     let mut stage = Stage::new(TABLE, &keys(r#"["a"]"#));
-    stage.pair.down.create_topic(&stage.topic("rows"), 2);
+    stage.pair.down.create_durable_topic(&stage.topic("rows"), 2);
     let plain = stage.source.clone();
     let mut warnings = |keys: &str| {
         stage.source = format!("{plain}{keys}");

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use super::*;
-use crate::fanout::fixture::routed;
+use crate::fanout::fixture::routed_with;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Columns;
 use crate::fanout::stamp::{MessagePosition, MessageStamp};
@@ -88,7 +88,7 @@ struct World {
 impl World {
     fn new(partitions: u32) -> World {
         let mut world = World {
-            producer: Producer::new(routed("")),
+            producer: Producer::new(routed_with("require_durable = 'warn'")),
             now: Millis(0),
             logs: BTreeMap::new(),
             partitions,
@@ -106,7 +106,7 @@ impl World {
     }
 
     fn restart(&mut self) {
-        self.producer = Producer::new(routed(""));
+        self.producer = Producer::new(routed_with("require_durable = 'warn'"));
         self.covered = 0;
         self.producer.exactly_once = Some(Box::new(ExactlyOnce::new(self.now, self.saved.clone())));
         self.exactly_once().set_settle(SETTLE);

@@ -4,7 +4,8 @@ use super::*;
 
 type Saved = BTreeMap<TopicName, u64>;
 
-const DROP: &str = "on_admission_failure = \"drop\"";
+const LETTERS: &str =
+    "on_admission_failure = 'dead_letter'\ndead_letter = { stream = 's', topic = 'dead' }";
 
 /// A source with `limit` places, which has used these existing topics, the oldest first.
 fn restarted(limit: u32, more: &str, used: &[&str]) -> (World, Saved) {
@@ -94,8 +95,8 @@ fn the_place_of_a_deleted_topic_goes_to_the_waiting_name_that_came_first() {
 }
 
 #[test]
-fn a_topic_that_was_deleted_meanwhile_frees_its_place_before_a_message_can_be_dropped() {
-    let (mut world, mut saved) = restarted(2, DROP, &["a", "b"]);
+fn a_topic_that_was_deleted_meanwhile_frees_its_place_before_a_message_can_be_refused() {
+    let (mut world, mut saved) = restarted(3, LETTERS, &["a", "b", "dead"]);
     world.topics.remove("s/a");
     assert!(world.producer.is_counting_places(world.now));
     world.next_round();
@@ -103,10 +104,10 @@ fn a_topic_that_was_deleted_meanwhile_frees_its_place_before_a_message_can_be_dr
     assert!(!world.topics.contains_key("s/a"), "a probe creates nothing");
     world.batch(&[(1, "c")]);
     world.run();
-    assert_eq!(world.placed(), ["b", "c"]);
+    assert_eq!(world.placed(), ["dead", "b", "c"]);
     assert!(world.producer.update_saved_topics(world.now, &mut saved));
     world.producer.trim_saved_topics(&mut saved, 4096);
-    assert_eq!(Vec::from_iter(saved.keys().map(|it| &*it.topic)), ["b", "c"]);
+    assert_eq!(Vec::from_iter(saved.keys().map(|it| &*it.topic)), ["b", "c", "dead"]);
 }
 
 #[test]
@@ -133,4 +134,14 @@ fn a_topic_of_a_former_template_has_no_place() {
     let plan = crate::config::rules::tests::file_source("[[rules]]\ntopic = 'new.{field.t}'");
     let can_choose = |topic| plan.can_choose(&TopicName::new("s", topic));
     assert!(can_choose("new.a") && !can_choose("old.a"));
+}
+
+#[test]
+fn a_numeric_name_is_held_even_if_an_earlier_run_has_used_it() {
+    let (mut world, _) = restarted(5, "on_admission_failure = 'drop'", &["7"]);
+    world.batch(&[(1, "7"), (2, "+8"), (3, "a")]);
+    world.run();
+    assert_eq!((world.placed(), world.ids("s/7")), (vec!["a"], vec![]));
+    assert!(!world.topics.contains_key("s/+8"));
+    assert!(world.reasons().contains(&("numeric_name", "s/7".to_owned())));
 }

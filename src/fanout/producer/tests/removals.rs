@@ -18,7 +18,7 @@ struct Site {
 impl Site {
     /// Starts the daemon and sends `count` messages.
     fn new(count: u32) -> Site {
-        let mut world = World::new(&routed(""));
+        let mut world = World::new(&routed_with("require_durable = 'warn'"));
         world.options.clear();
         let (saved_topics, oldest, message_expiry, earlier_losses, last_id) = Default::default();
         let mut site =
@@ -96,7 +96,7 @@ impl Site {
         let now = Now { mono: self.world.now, wall: UnixMicros(1 << 40) };
         let tails = self.world.producer.tails_to_save(now, true);
         self.earlier_losses += self.world.producer.counters().lost_tails;
-        let World { producer, bound, .. } = World::new(&routed(""));
+        let World { producer, bound, .. } = World::new(&routed_with("require_durable = 'warn'"));
         self.world.producer = producer;
         self.world.bound = bound;
         self.world.producer.restore_tails(now, &tails, &self.saved_topics);

@@ -1,5 +1,5 @@
-//! Asks whether a column that names streams or topics has an integer type, so that every name is
-//! all digits.
+//! Asks whether a column that names streams or topics has an integer type, so that the source
+//! would refuse its names as numeric.
 
 use std::rc::Rc;
 
@@ -20,14 +20,14 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
     let names = destinations.flat_map(|(_, it)| [&it.stream, &it.topic]);
     let columns = Vec::from_iter(names.filter_map(only_column));
     let (Some(login), Database::Judged(findings)) = (source.postgres(), database) else { return };
-    if columns.is_empty() {
+    if columns.is_empty() || source.delivery.routing.admission.accepts_numeric_names {
         return;
     }
     let Ok(mut link) = PgLink::open(login.clone(), false, resolver).await else { return };
     let results = answer(&mut link, PgCommand::Query(integer_columns_sql(&columns))).await;
     link.close().await;
     if let Ok(Ok(results)) = results {
-        findings.extend(warning(source, results.iter().flat_map(|it| &it.rows)));
+        findings.extend(refusal(source, results.iter().flat_map(|it| &it.rows)));
     }
 }
 
@@ -55,8 +55,8 @@ fn integer_columns_sql(columns: &[&str]) -> String {
     )
 }
 
-/// The warning about those `rows` of the query whose columns name destinations.
-fn warning<'r>(
+/// The finding about those `rows` of the query whose columns name destinations.
+fn refusal<'r>(
     source: &RoutedPlan,
     rows: impl Iterator<Item = &'r Vec<Option<String>>>,
 ) -> Option<Finding> {
@@ -81,5 +81,5 @@ fn warning<'r>(
     let is_numeric =
         |name: &NameTemplate| only_column(name).is_some_and(|it| numeric.contains(&it));
     let fix = prefix_advice(plan, |it| [is_numeric(&it.stream), is_numeric(&it.topic)]);
-    Some(Finding::new(Level::Warning, NUMERIC_NAME.code, found, EXPECTED, fix))
+    Some(Finding::new(Level::Refusal, NUMERIC_NAME.code, found, EXPECTED, fix))
 }

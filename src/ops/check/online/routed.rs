@@ -173,8 +173,9 @@ impl NamedDestinations<'_> {
             ),
             RequireDurable::Refuse => (
                 Class::Other,
-                "send to a new topic with durability = \"persisted\"; nothing is sent to this one \
-                 (require_durable = \"refuse\")",
+                "send to a new topic with durability = \"persisted\", because nothing is sent to \
+                 this one; or accept the risk with `require_durable = \"warn\"` in \
+                 [sources.<source>]",
             ),
         };
         let seen = durability_problem(info)?;
