@@ -250,7 +250,7 @@ impl ProvisionedTopic {
                 Request::Poll { stream, topic, partition, from: PollFrom::Offset(offset), count: 1 }
             }
             ProvisionStep::UpdateOption => {
-                Request::UpdateTopic { stream, topic, options: self.checks.options.update() };
+                Request::UpdateTopic { stream, topic, options: self.checks.options.update() }
             }
             ProvisionStep::FindUpstream | ProvisionStep::FindDownstream | ProvisionStep::Ended => {
                 Request::Topic { stream, topic }
