@@ -105,23 +105,31 @@ pub(super) fn withhold_in_rows(view: &Overview, rows: &mut Value, source_field: 
 
 /// Withholds every text of `report` that is not in a public field.
 pub(super) fn withhold(report: &mut Value) {
-    withhold_in_field("", "", report);
+    withhold_in_field(Field { parent: "", name: "" }, report);
 }
 
-/// `value` is the field `name` of the object in the field `parent`, or an element of it.
-fn withhold_in_field(parent: &str, name: &str, value: &mut Value) {
+/// The field `name` of the object in the field `parent`. Keep the two in one value: as arguments of
+/// the recursive function below, Rust 1.95 passes a wrong `parent` when it optimizes.
+#[derive(Clone, Copy)]
+struct Field<'a> {
+    parent: &'a str,
+    name: &'a str,
+}
+
+/// `value` is that of `field`, or an element of it.
+fn withhold_in_field(field: Field<'_>, value: &mut Value) {
     match value {
-        Value::String(text) if !text.is_empty() && !is_public(parent, name) => {
+        Value::String(text) if !text.is_empty() && !is_public(field.parent, field.name) => {
             *text = WITHHELD.to_owned();
         }
         Value::Array(items) => {
             for item in items {
-                withhold_in_field(parent, name, item);
+                withhold_in_field(field, item);
             }
         }
         Value::Object(members) => {
             for (key, member) in members.iter_mut() {
-                withhold_in_field(name, key, member);
+                withhold_in_field(Field { parent: field.name, name: key }, member);
             }
         }
         _ => {}

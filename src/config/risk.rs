@@ -48,7 +48,7 @@ impl Risk {
     /// The last alternative in the advice of a running source, with the placeholders of a report.
     pub fn acceptance(self) -> String {
         let code = self.code();
-        format!("accept the risk with `{KEY} = [{code:?}]` in [sources.<source>] and <apply>")
+        format!("accept the risk with `{KEY} = [\"{code}\"]` in [sources.<source>] and <apply>")
     }
 }
 
@@ -79,7 +79,7 @@ impl AcceptedRisks {
     /// the table `source`.
     pub fn advice(risk: Risk, remedy: &str, source: &Section<'_>) -> String {
         let code = risk.code();
-        format!("{remedy}; or accept the risk with {KEY} = [{code:?}] in [{}]", source.path())
+        format!("{remedy}; or accept the risk with {KEY} = [\"{code}\"] in [{}]", source.path())
     }
 }
 

@@ -43,7 +43,8 @@ fn show(text: &str) -> ConfigNode {
 fn plan(text: &str) -> String {
     let config = Config::parse(text, "t.toml", &Echo).unwrap_or_else(|it| panic!("{it}\n{text}"));
     let text = format!("{:#?}", Config { warnings: Vec::new(), ..config });
-    Regex::new(r"line: \d+").unwrap().replace_all(&text, "").into_owned()
+    // The output names the default slot and client id, and a file that names one may adopt it.
+    Regex::new(r"line: \d+|may_adopt_\w+: \w+").unwrap().replace_all(&text, "").into_owned()
 }
 
 /// An occurrence of a described table in [`EVERY_TABLE`].

@@ -7,9 +7,8 @@
 //! after a crash. The same save notes that a CONNECT is under way. If the broker's answer is never
 //! saved, the source cannot tell whether the session survived, and records a possible gap.
 //!
-//! The default client id is the same wherever a source has the same name. A session under that id
-//! therefore counts as the source's own only if the saved state has the id, or notes a CONNECT
-//! that may have created the session.
+//! Every source of one name has the same default client id. A session under that id is therefore
+//! the source's own only if the saved state has the id, or notes a CONNECT that may have made it.
 //!
 //! In MQTT 3.1.1 every SUBSCRIBE brings the retained messages, even if the session has the filter
 //! already. The source therefore remembers for which filters it has received them, and skips them
