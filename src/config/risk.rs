@@ -27,6 +27,8 @@ pub(crate) enum Risk {
     ForeignSession,
     /// A routed stream or topic has a name that Iggy's clients take for a numeric id.
     NumericName,
+    /// A message is confirmed upstream although its dead letter has only its key.
+    LetterWithoutPayload,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
@@ -38,6 +40,7 @@ const CODES: &[(&str, Risk)] = &[
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),
     ("foreign_session", Risk::ForeignSession),
     ("numeric_name", Risk::NumericName),
+    ("letter_without_payload", Risk::LetterWithoutPayload),
 ];
 
 impl Risk {
@@ -73,6 +76,14 @@ impl AcceptedRisks {
 
     pub fn has(&self, risk: Risk) -> bool {
         self.0.contains(&risk)
+    }
+
+    /// The line that accepts these risks and `risk`.
+    pub fn line_with(&self, risk: Risk) -> String {
+        let mut risks = self.0.clone();
+        risks.insert(risk);
+        let codes = Vec::from_iter(risks.into_iter().map(Risk::code));
+        format!("{KEY} = {codes:?}")
     }
 
     /// The advice for a risk that the file alone shows: the remedy, and then the accepting line in
@@ -111,6 +122,12 @@ mod tests {
             assert_eq!(accepted(&format!("['{code}']")), Ok([*risk].into()));
             assert_eq!(risk.code(), *code);
         }
+    }
+
+    #[test]
+    fn the_line_for_a_further_risk_keeps_the_accepted_ones() {
+        let line = AcceptedRisks::from([Risk::NumericName]).line_with(Risk::LetterWithoutPayload);
+        assert_eq!(line, r#"accept_risks = ["numeric_name", "letter_without_payload"]"#);
     }
 
     #[test]

@@ -4,7 +4,9 @@
 //! Tidegate never interprets a name as a numeric id. Iggy's clients do, so such a name is refused
 //! unless the source accepts that risk.
 
-use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure, iggy_name_problem};
+use crate::config::{
+    AdmissionMode, AdmissionPlan, DeliveryPlan, OnAdmissionFailure, Risk, iggy_name_problem,
+};
 use crate::iggy_wire::build::encode_header;
 use crate::status::delivery::Reason;
 
@@ -40,6 +42,29 @@ pub fn disposition(plan: &AdmissionPlan, reason: Reason) -> Disposition {
             Disposition::Keep
         }
         OnAdmissionFailure::DeadLetter => Disposition::DeadLetter,
+    }
+}
+
+/// What the dead letter of a message would contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LetterContent {
+    /// Everything that the source has of the message.
+    Whole,
+    /// Only the key, because the payload is too large or may have fields that the source hides.
+    KeyOnly,
+}
+
+/// Returns the policy for a message that no destination can take, because it is too large or
+/// unreadable.
+///
+/// The ack of a dead letter confirms its message upstream. A letter without the payload would
+/// therefore lose that payload, so the message is held unless the source accepts that risk.
+pub(crate) fn disposition_of_unsendable(plan: &DeliveryPlan, letter: LetterContent) -> Disposition {
+    let is_letter_allowed =
+        letter == LetterContent::Whole || plan.accepted_risks.has(Risk::LetterWithoutPayload);
+    match disposition(&plan.routing.admission, Reason::TooLarge) {
+        Disposition::DeadLetter if !is_letter_allowed => Disposition::Keep,
+        other => other,
     }
 }
 

@@ -4,7 +4,7 @@
 
 mod steps;
 
-use super::admission::{Disposition, disposition};
+use super::admission::{Disposition, disposition, disposition_of_unsendable};
 use super::dead_letter::{INVALID_PAYLOAD, WITHOUT_PAYLOAD};
 use super::partition::PartitionRequest;
 use super::producer::Producer;
@@ -105,8 +105,9 @@ impl Explainer<'_> {
         let mut payload = None;
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
-        } else if message.decisions.unreadable_and_refused.is_some() {
-            (refusal(routing, Reason::TooLarge), Some(UNREADABLE_PAYLOAD_REASON))
+        } else if let Some(unreadable) = message.decisions.unreadable_and_refused {
+            let policy = disposition_of_unsendable(plan, unreadable.letter_content(plan));
+            (verdict_of_policy(policy), Some(UNREADABLE_PAYLOAD_REASON))
         } else if message.is_dropped() {
             why.extend(steps::of_rules(message));
             ("drop", Some(DROPPED_BY_RULE))
@@ -120,8 +121,8 @@ impl Explainer<'_> {
             why.extend(steps::of_moves(plan, message.route));
             payload = message.payload().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
             let is_outside = intent.partition.resolve_partition(partitions, 0) >= partitions;
-            let suits_letter = defect.as_ref().is_some_and(|it| it.suits_letter(plan));
-            match (defect, suits_letter && refusal(routing, Reason::TooLarge) == "dead_letter") {
+            let becomes_letter = defect.as_ref().is_some_and(|it| it.becomes_letter(plan));
+            match (defect, becomes_letter) {
                 (Some(PayloadDefect::Missing), true) => ("dead_letter", Some(WITHOUT_PAYLOAD)),
                 (Some(PayloadDefect::Invalid(_)), true) => ("dead_letter", Some(INVALID_PAYLOAD)),
                 (defect, _) => {
@@ -243,7 +244,11 @@ fn verdict(
 
 /// The verdict of a message that is refused for this reason.
 fn refusal(routing: &RoutingPlan, reason: Reason) -> &'static str {
-    match disposition(&routing.admission, reason) {
+    verdict_of_policy(disposition(&routing.admission, reason))
+}
+
+fn verdict_of_policy(policy: Disposition) -> &'static str {
+    match policy {
         Disposition::Keep => "hold",
         Disposition::Drop => "drop",
         Disposition::DeadLetter => "dead_letter",

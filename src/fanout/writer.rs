@@ -14,6 +14,7 @@ use std::convert::Infallible;
 
 pub(crate) use self::list::{AdmittedMessageList, MessageListRefusal};
 pub(crate) use self::message::{PayloadDefect, SourceMessage};
+use super::admission::LetterContent;
 use super::dead_letter::{self, LetterReason};
 use super::destinations::DestId;
 use super::group::Label;
@@ -157,7 +158,7 @@ impl<'a> BatchWriter<'a> {
             let dest =
                 match (message.oversized_payload_len, message.decisions.unreadable_and_refused) {
                     (Some(_), _) => None,
-                    (_, Some(_)) => writer.unreadable_policy_and_dest().1,
+                    (_, Some(why)) => writer.unreadable_policy_and_dest(why).1,
                     _ => router.admit(destinations, message.intent()).entry(),
                 };
             writer.producer.router.counters = counters;
@@ -356,8 +357,8 @@ impl<'a> BatchWriter<'a> {
             return Ok(());
         }
         count_rule(&mut self.producer.outcomes, message);
-        if message.decisions.unreadable_and_refused.is_some() {
-            return self.refuse_unreadable(message);
+        if let Some(why) = message.decisions.unreadable_and_refused {
+            return self.refuse_unreadable(message, why);
         }
         let intent = message.intent();
         let Producer { router, destinations, .. } = &*self.producer;
@@ -376,7 +377,7 @@ impl<'a> BatchWriter<'a> {
         message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         // A defect is found first, so that the message is not also counted as refused or held.
-        if self.unreadable_policy().1.is_some() {
+        if self.unreadable_policy(LetterContent::Whole).1.is_some() {
             message.render_payload(&mut self.producer.transform_buffers)?;
         }
         let Some(place) = self.admit(message) else { return Ok(()) };

@@ -544,7 +544,9 @@ reasons! {
         if Polled "correct the row where it is stored, and <restart>",
         "if a field transform refuses it, send such messages with all their fields: set \
          on_unreadable to \"pass\" in that transform, and <reload>",
-        "drop such messages, which loses them: <set-drop> and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>",
+        "if the source hides fields, a dead letter may not have such a payload, so record only \
+         the keys, which loses the payloads: <accept-bare-letters>, and <reload>";
     /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);
     /// `/connectors/{key}/destinations` has the topic's error.
     CIRCUIT_OPEN = Degraded "circuit_open",
@@ -584,8 +586,9 @@ reasons! {
         "a file waits at a line that is longer than max_line_bytes, while the other files are \
          read" =>
         "raise max_line_bytes, and <reload>",
-        "skip such lines, which loses their content: set on_admission_failure to \
-         \"dead_letter\" or \"drop\", and <reload>";
+        "drop such lines, which loses them: <set-drop> and <reload>",
+        "record only their places as dead letters, which loses their content: \
+         <accept-bare-letters>, and <reload>";
     /// One of the source's files cannot be read. Each scan retries the file.
     FILE_UNREADABLE = Degraded "file_unreadable",
         "a file cannot be read, while the other files are" =>

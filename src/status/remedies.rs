@@ -5,7 +5,8 @@ use super::cluster_names::ClusterNames;
 use super::template::Audience;
 use crate::batch::TopicName;
 use crate::config::{
-    AdmissionMode, Config, DeliveryPlan, LagUnit, MirrorPlan, Partitions, RoutedPlan, SourcePlan,
+    AdmissionMode, Config, DeliveryPlan, LagUnit, MirrorPlan, OnAdmissionFailure, Partitions, Risk,
+    RoutedPlan, SourcePlan,
 };
 
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
@@ -91,7 +92,8 @@ pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
     all.add("<while-paused>", while_paused);
     all.add("<set-default>", set_default(&plan.delivery));
     all.add("<set-dead-letter>", set_dead_letter(&plan.delivery));
-    all.add("<set-drop>", SET_DROP);
+    all.add("<accept-bare-letters>", accept_bare_letters(&plan.delivery));
+    all.add("<set-drop>", set_drop(&plan.delivery));
     all.add("<after-reset>", after_reset);
     all.add("<raise-size-limit>", raise_size_limit(plan.kind));
     all
@@ -115,6 +117,7 @@ pub(super) fn generic() -> SourceRemedies {
         ("<while-paused>", ""),
         ("<set-default>", "give the source a default destination"),
         ("<set-dead-letter>", "give the source a dead-letter topic"),
+        ("<accept-bare-letters>", "accept the risk letter_without_payload"),
         ("<set-drop>", SET_DROP),
         ("<after-reset>", "the source may repeat or skip messages"),
         ("<raise-size-limit>", ""),
@@ -146,6 +149,15 @@ fn set_default(plan: &DeliveryPlan) -> String {
     format!("set {}", steps.join(", "))
 }
 
+/// The configuration may not keep a dead-letter topic that no policy uses.
+fn set_drop(plan: &DeliveryPlan) -> String {
+    let removal = "and remove dead_letter there, unless on_missing_destination names that policy";
+    match plan.routing.admission.on_failure {
+        OnAdmissionFailure::DeadLetter => format!("{SET_DROP} ({removal})"),
+        _ => SET_DROP.to_owned(),
+    }
+}
+
 fn set_dead_letter(plan: &DeliveryPlan) -> String {
     let admission = &plan.routing.admission;
     let topic =
@@ -156,6 +168,17 @@ fn set_dead_letter(plan: &DeliveryPlan) -> String {
     ];
     steps.extend(make_room(plan));
     format!("set {}", steps.join(", "))
+}
+
+/// The steps that allow dead letters without a payload. The new list repeats the risks that the
+/// source accepts already, because it replaces the present one.
+fn accept_bare_letters(plan: &DeliveryPlan) -> String {
+    let line = plan.accepted_risks.line_with(Risk::LetterWithoutPayload);
+    let accept = format!("accept the risk with `{line}` in [sources.<source>]");
+    match plan.routing.admission.on_failure {
+        OnAdmissionFailure::DeadLetter => accept,
+        _ => format!("{}, {accept}", set_dead_letter(plan)),
+    }
 }
 
 /// The list that admits `to`, unless the present one does.

@@ -328,13 +328,32 @@ fn a_long_line_holds_its_file_until_the_limit_is_raised() {
 }
 
 #[test]
+fn a_long_line_is_held_although_the_source_has_dead_letters() {
+    let rig = Rig::new("a.log", "");
+    let TopicName { stream, topic } = &unique_topic("dead");
+    let keys = format!(
+        "max_line_bytes = \"10B\"\n[sources.logs.routing.admission]\n\
+         on_admission_failure = \"dead_letter\"\n\
+         dead_letter = {{ stream = {stream:?}, topic = {topic:?} }}"
+    );
+    rig.configure("a.log", &keys);
+    rig.append("a.log", "0123456789a\nend\n");
+    let daemon = rig.start();
+    let shown = routed(&daemon, "the hold", |it| it["reason"] == "line_too_long");
+    let advice = crate::support::Advice::of(&shown);
+    assert!(advice.contains("letter_without_payload"), "{shown}");
+    let daemon = advice.follow(&rig.home, Some(daemon), None);
+    rig.expect(daemon.expect("a daemon"), "0123456789a\nend\n");
+}
+
+#[test]
 fn long_lines_are_dropped_or_become_dead_letters() {
     for policy in ["drop", "dead_letter"] {
         let rig = Rig::new("a.log", "");
         let dead = unique_topic("dead");
         let mut keys = format!(
-            "max_line_bytes = \"10B\"\n[sources.logs.routing.admission]\n\
-             on_admission_failure = {policy:?}\n"
+            "max_line_bytes = \"10B\"\naccept_risks = ['letter_without_payload']\n\
+             [sources.logs.routing.admission]\non_admission_failure = {policy:?}\n"
         );
         if policy == "dead_letter" {
             let TopicName { stream, topic } = &dead;

@@ -124,6 +124,7 @@ fn an_excluded_key_is_in_no_dead_letter_moved_row_or_log_line() {
                alter table users replica identity full";
     let keys = format!(
         "tables = ['users']\n{EXCLUDED}id_column = 'id'\nheader_columns = ['kind']\n\
+         accept_risks = ['letter_without_payload']\n\
          [sources.shop.routing]\ntopic_column = 'kind'\non_row_moved = 'delete_old'\n\
          default_stream = '$stream'\ndefault_topic = 'rest'\n\
          [sources.shop.routing.admission]\nmode = 'denylist'\n\

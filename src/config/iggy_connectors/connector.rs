@@ -113,7 +113,7 @@ pub(super) fn read(
 }
 
 /// Iggy's runtime sends to a topic whatever its durability and its name, so a translated source
-/// must do the same.
+/// must do the same. Its file cannot accept a risk, so it also keeps letters without a payload.
 fn accept_any_topic(table: &mut TreeItem) {
     if table.get("kind").and_then(TreeItem::text) != Some("random") {
         table.set("require_durable", "warn");
@@ -123,6 +123,10 @@ fn accept_any_topic(table: &mut TreeItem) {
         _ => Vec::new(),
     };
     risks.push(table.place.item(Risk::NumericName.code()));
+    let admission = table.get("routing").and_then(|routing| routing.get("admission"));
+    if admission.is_some_and(|admission| admission.get("dead_letter").is_some()) {
+        risks.push(table.place.item(Risk::LetterWithoutPayload.code()));
+    }
     table.set("accept_risks", TreeValue::List(risks));
 }
 

@@ -42,7 +42,7 @@ pub use self::request::{ProducerRequest, Token};
 pub(crate) use self::topics::FOLLOWER_PATIENCE;
 use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
 use self::window::SendWindow;
-use super::admission::{Disposition, disposition};
+use super::admission::{Disposition, LetterContent, disposition, disposition_of_unsendable};
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Groups, Label};
@@ -198,7 +198,7 @@ impl Producer {
             entry
                 .set_last_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
         }
-        match disposition(&self.plan.routing.admission, Reason::TooLarge) {
+        match disposition_of_unsendable(&self.plan, LetterContent::KeyOnly) {
             Disposition::Drop => Written::Dropped,
             Disposition::Keep => {
                 self.open_batch.stone(dest, choice, Reason::TooLarge);
@@ -215,7 +215,7 @@ impl Producer {
     /// destination of its dead letter if it gets one.
     pub(crate) fn refuse_oversized_unrouted(&mut self) -> (Disposition, Option<DestId>) {
         self.router.reject(Reason::TooLarge);
-        let disposition = disposition(&self.plan.routing.admission, Reason::TooLarge);
+        let disposition = disposition_of_unsendable(&self.plan, LetterContent::KeyOnly);
         (disposition, self.router.dead_letter().filter(|_| disposition == Disposition::DeadLetter))
     }
 

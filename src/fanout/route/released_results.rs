@@ -148,9 +148,9 @@ fn configuration(rng: &mut Rng, has_tables: bool) -> (String, Arc<DeliveryPlan>)
         text += &(transforms.concat() + &admission(rng));
         // The text is part of the hashed transcript, so the webhook's token is only in this copy.
         let with_token = text.replace("kind = 'http'\n", "kind = 'http'\ntoken = 't'\n");
-        // That release admitted numeric names.
-        let accepting =
-            with_token.replace("to = 'w'\n", "to = 'w'\naccept_risks = ['numeric_name']\n");
+        // That release admitted numeric names, and wrote dead letters without a payload.
+        let risks = "to = 'w'\naccept_risks = ['numeric_name', 'letter_without_payload']\n";
+        let accepting = with_token.replace("to = 'w'\n", risks);
         let parsed_text = accepting.replace("fields = ['kind']", STAND_IN_FOR_KIND);
         if let Ok(mut config) = Config::parse(&parsed_text, "t.toml", &SystemSecrets) {
             return (text, with_kind_deleted(config.routed.remove(0).delivery));

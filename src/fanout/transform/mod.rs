@@ -31,6 +31,7 @@ pub(super) use self::scan::JsonScanner;
 pub(crate) use self::scan::ScanError;
 pub(crate) use self::select::{MessageParts, MessageValue};
 pub(crate) use self::split::max_messages_per_payload;
+use super::admission::LetterContent;
 use super::dead_letter::{KeptValues, fields_for_letters};
 use super::route::{BoundRoute, Choice};
 use super::rules::message::{FieldBuffers, MessageContext};
@@ -80,6 +81,14 @@ pub(crate) struct UnreadablePayload {
 }
 
 impl UnreadablePayload {
+    /// What the dead letter of the refused message would contain.
+    pub fn letter_content(self, plan: &DeliveryPlan) -> LetterContent {
+        match plan.hides_fields() && !self.is_from_encode_transform {
+            true => LetterContent::KeyOnly,
+            false => LetterContent::Whole,
+        }
+    }
+
     fn new(transform: &Transform, cause: ScanError) -> UnreadablePayload {
         let is_encoding = matches!(transform, Transform::Encode(_));
         UnreadablePayload {

@@ -25,6 +25,7 @@ const ROUTE: &str = "route.topic_field = \"e.type\"\nroute.default_stream = \"s\
     route.mapping = { a = \"A\", \"é\\n\" = \"escaped\", 7 = \"seven\", true = \"yes\", \
     null = \"never\", \"\" = \"empty\", z = { stream = \"z\", topic = \"Z\" } }\n";
 const DEFAULT: &str = "route.default_topic = \"rest\"\n";
+const BARE_LETTERS: &str = "'letter_without_payload'";
 
 /// A message. With an odd id it renders its payload, as a row does, and does not lend it.
 #[derive(Clone, Copy)]
@@ -68,12 +69,17 @@ struct Rig {
 impl Rig {
     /// A source with these lines in `[transforms]`.
     fn new(lines: &str) -> Rig {
+        Rig::accepting("", lines)
+    }
+
+    /// Like [`Rig::new`], with these entries in `accept_risks`.
+    fn accepting(risks: &str, lines: &str) -> Rig {
         let is_routed = lines.contains("route.default_stream");
         let bound = if is_routed { "" } else { "stream = \"s\"\ntopic = \"t\"" };
         let text = format!(
             "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
              [sources.x]\nkind = \"random\"\nto = \"west\"\n{bound}\n\
-             [sources.x.transforms]\n{lines}"
+             accept_risks = [{risks}]\n[sources.x.transforms]\n{lines}"
         );
         let config = Config::parse(&text, "t.toml", &SystemSecrets);
         let plan = config.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0).delivery;
@@ -303,11 +309,18 @@ fn every_pattern_keeps_the_fields_that_it_names() {
 fn a_message_too_large_to_route_follows_the_admission_policy() {
     let letters = "\"dead_letter\"\ndead_letter = { stream = \"s\", topic = \"dead\" }";
     for default in [DEFAULT, ""] {
-        for (policy, written, held) in [("\"error\"", 0, 1), ("\"drop\"", 0, 0), (letters, 2, 0)] {
-            let mut rig = Rig::new(&format!(
+        for (policy, risks, written, held) in [
+            ("\"error\"", "", 0, 1),
+            ("\"error\"", BARE_LETTERS, 0, 1),
+            ("\"drop\"", "", 0, 0),
+            (letters, "", 0, 1),
+            (letters, BARE_LETTERS, 2, 0),
+        ] {
+            let lines = format!(
                 "{ROUTE}{default}[sources.x.routing.admission]\n\
                  on_missing_destination = \"drop\"\non_admission_failure = {policy}"
-            ));
+            );
+            let mut rig = Rig::accepting(risks, &lines);
             let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
             let Ok(()) = batch.append(&rig.route, Bytes(1, b"huge"));
             batch.refuse_oversized(&rig.route, Bytes(2, b""), 1 << 30);

@@ -16,7 +16,7 @@ use crate::status::outcomes::MessageOutcome;
 
 impl BatchWriter<'_> {
     /// Makes a dead letter of a message whose payload the source could not write, if the fault lies
-    /// with this one message and the policy is `"dead_letter"`. Otherwise it returns `error`.
+    /// with this one message and [`PayloadDefect::becomes_letter`]. Otherwise it returns `error`.
     #[cold]
     pub(super) fn dead_letter_if_defective<M: SourceMessage>(
         &mut self,
@@ -24,15 +24,15 @@ impl BatchWriter<'_> {
         error: M::Error,
     ) -> Result<(), M::Error> {
         let defect =
-            message.payload_defect(&error).filter(|it| it.suits_letter(&self.producer.plan));
-        match (self.unreadable_policy().1, defect) {
+            message.payload_defect(&error).filter(|it| it.becomes_letter(&self.producer.plan));
+        match (self.producer.router.dead_letter(), defect) {
             (Some(dest), Some(defect)) => self.write_defective(message, dest, defect),
             _ => Err(error),
         }
     }
 
-    /// Makes a dead letter of a message in which its source has found a defect. Returns false if
-    /// the policy is not `"dead_letter"`.
+    /// Makes a dead letter of a message in which its source has found a defect. Returns false
+    /// unless [`PayloadDefect::becomes_letter`].
     #[cold]
     pub fn dead_letter_defective(
         &mut self,
@@ -40,7 +40,9 @@ impl BatchWriter<'_> {
         message: impl SourceMessage<Error = Infallible>,
         defect: PayloadDefect,
     ) -> bool {
-        let (_, Some(dest)) = self.unreadable_policy() else { return false };
+        let becomes_letter = defect.becomes_letter(&self.producer.plan);
+        let dead_letter = self.producer.router.dead_letter().filter(|_| becomes_letter);
+        let Some(dest) = dead_letter else { return false };
         self.write_defective(&mut TransformedMessage::unread(route, message), dest, defect).is_ok()
     }
 

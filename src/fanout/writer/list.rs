@@ -4,7 +4,8 @@
 use std::convert::Infallible;
 
 use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
-use crate::fanout::admission::Disposition;
+use crate::config::Risk;
+use crate::fanout::admission::{Disposition, LetterContent};
 use crate::fanout::dead_letter::{LetterReason, letter_header_bytes};
 use crate::fanout::destinations::{Claims, DestId};
 use crate::fanout::producer::Written;
@@ -124,7 +125,11 @@ impl AdmittedMessageList {
             .unreadable_and_refused
             .or((index == MAX_MESSAGES_PER_LIST).then_some(TOO_MANY_MESSAGES_ERROR))
         {
-            let (policy, dest) = writer.unreadable_policy();
+            let letter = why.letter_content(&writer.producer.plan);
+            let (policy, dest) = writer.unreadable_policy(letter);
+            if policy != writer.unreadable_policy(LetterContent::Whole).0 {
+                writer.producer.tell(why_no_letter_is_written(why));
+            }
             if policy == Disposition::Keep || why.cause.is_too_much_at_once() {
                 return Err(MessageListRefusal {
                     refused_message_index: index,
@@ -230,7 +235,7 @@ impl AdmittedMessageList {
                     places.next().flatten(),
                     message.decisions.unreadable_and_refused,
                 ) {
-                    (_, Some(_)) => writer.refuse_unreadable(message),
+                    (_, Some(why)) => writer.refuse_unreadable(message, why),
                     (Some(place), None) => writer.write_admitted(message, place),
                     (None, None) => {
                         message.decisions.unreadable_but_passed = None;
@@ -241,6 +246,19 @@ impl AdmittedMessageList {
         }
         Ok(())
     }
+}
+
+/// The log line for a list that is refused although the policy is `"dead_letter"`. No message is
+/// held, so status has no condition that could give this advice.
+fn why_no_letter_is_written(why: UnreadablePayload) -> String {
+    let transform = why.transform_name;
+    let code = Risk::LetterWithoutPayload.code();
+    format!(
+        "unreadable: a request is refused, because {transform} cannot read its payload, and a \
+         dead letter may not store a payload that can have hidden fields; correct the sender or \
+         the transforms; or accept the loss of such payloads with accept_risks = [{code:?}] in \
+         the source"
+    )
 }
 
 fn may_change_payload(route: &BoundRoute) -> bool {

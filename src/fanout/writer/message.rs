@@ -1,6 +1,7 @@
 //! Defines what a source tells the batch writer about each of its messages.
 
 use crate::config::DeliveryPlan;
+use crate::fanout::admission::{Disposition, LetterContent, disposition_of_unsendable};
 use crate::fanout::route::Columns;
 use crate::fanout::rules::message::MessageOrigin;
 use crate::fanout::stamp::MessagePosition;
@@ -16,11 +17,17 @@ pub(crate) enum PayloadDefect {
 }
 
 impl PayloadDefect {
-    /// Whether the message may become a dead letter. A letter that has only the row's key must not
+    /// Whether the message becomes a dead letter. A letter that has only the row's key must not
     /// let a poller delete that row.
-    pub fn suits_letter(&self, plan: &DeliveryPlan) -> bool {
-        let keeps_value = matches!(self, PayloadDefect::Invalid(_)) && !plan.hides_fields();
-        keeps_value || !plan.removes_rows
+    pub fn becomes_letter(&self, plan: &DeliveryPlan) -> bool {
+        let (letter, has_value) = match self {
+            // There is no value that the letter could lose.
+            PayloadDefect::Missing => (LetterContent::Whole, false),
+            PayloadDefect::Invalid(_) if plan.hides_fields() => (LetterContent::KeyOnly, false),
+            PayloadDefect::Invalid(_) => (LetterContent::Whole, true),
+        };
+        disposition_of_unsendable(plan, letter) == Disposition::DeadLetter
+            && (has_value || !plan.removes_rows)
     }
 }
 
@@ -93,7 +100,8 @@ pub(crate) trait SourceMessage: Columns {
     }
 
     /// What is wrong with this one message, if that is why writing its payload gave `error`. With
-    /// the policy `"dead_letter"`, the message then becomes a letter and the source sees no error.
+    /// the policy `"dead_letter"`, the message can then become a letter, and the source sees no
+    /// error.
     fn payload_defect(&self, _error: &Self::Error) -> Option<PayloadDefect> {
         None
     }

@@ -3,7 +3,9 @@
 
 use super::describe::{describe_row, describe_with_destination};
 use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
-use crate::fanout::admission::{Disposition, disposition};
+use crate::fanout::admission::{
+    Disposition, LetterContent, disposition, disposition_of_unsendable,
+};
 use crate::fanout::dead_letter::{
     LetterReason, NO_DESTINATION, write_origin, write_unencoded, write_untransformed,
 };
@@ -13,26 +15,27 @@ use crate::fanout::partition::PartitionRequest;
 use crate::fanout::producer::refused::UnverifiedPartitionRow;
 use crate::fanout::producer::{Producer, Written};
 use crate::fanout::route::{BoundRoute, KeyChoice, Routed};
-use crate::fanout::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON};
+use crate::fanout::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON, UnreadablePayload};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::build::encode_header;
 use crate::status::delivery::Reason;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 
 impl BatchWriter<'_> {
-    /// The policy for a message that a transform refuses, and the dead-letter destination if the
-    /// policy uses it.
-    pub(super) fn unreadable_policy(&self) -> (Disposition, Option<DestId>) {
-        // The message will never become readable, so it gets the same policy as one that is too
-        // large.
-        let policy = disposition(&self.producer.plan.routing.admission, Reason::TooLarge);
+    /// The policy for an unreadable message whose dead letter would have this content, and the
+    /// dead-letter destination if the policy uses it.
+    pub(super) fn unreadable_policy(&self, letter: LetterContent) -> (Disposition, Option<DestId>) {
+        let policy = disposition_of_unsendable(&self.producer.plan, letter);
         (policy, self.producer.router.dead_letter().filter(|_| policy == Disposition::DeadLetter))
     }
 
     /// Like [`BatchWriter::unreadable_policy`], but if the policy holds the message, it also
     /// returns the entry of the destination table where it waits.
-    pub(super) fn unreadable_policy_and_dest(&mut self) -> (Disposition, Option<DestId>) {
-        match self.unreadable_policy() {
+    pub(super) fn unreadable_policy_and_dest(
+        &mut self,
+        why: UnreadablePayload,
+    ) -> (Disposition, Option<DestId>) {
+        match self.unreadable_policy(why.letter_content(&self.producer.plan)) {
             (Disposition::Keep, _) => {
                 (Disposition::Keep, Some(self.producer.destinations.unreadable_placeholder()))
             }
@@ -45,8 +48,9 @@ impl BatchWriter<'_> {
     pub(super) fn refuse_unreadable<M: SourceMessage>(
         &mut self,
         message: &mut TransformedMessage<'_, M>,
+        why: UnreadablePayload,
     ) -> Result<(), M::Error> {
-        let (dest, headers) = match self.unreadable_policy_and_dest() {
+        let (dest, headers) = match self.unreadable_policy_and_dest(why) {
             (Disposition::Keep, Some(dest)) => {
                 self.hold_for_operator(dest, message);
                 return self.write(message, dest, self.producer.any_partition(dest), &[]);
@@ -54,8 +58,7 @@ impl BatchWriter<'_> {
             (_, Some(dest)) => {
                 let mut headers =
                     self.count_and_label_dead_letter(message, UNREADABLE_PAYLOAD_REASON);
-                let refusal = message.decisions.unreadable_and_refused;
-                if refusal.is_some_and(|refusal| refusal.is_from_encode_transform) {
+                if why.is_from_encode_transform {
                     write_unencoded(&mut headers);
                 } else if let Some(part) = message.untransformed_part() {
                     write_untransformed(&mut headers, part);
@@ -146,7 +149,7 @@ impl BatchWriter<'_> {
 
     /// Whether the operator has chosen to drop the messages that cannot be read.
     pub fn drops_unreadable(&self) -> bool {
-        self.unreadable_policy().0 == Disposition::Drop
+        self.unreadable_policy(LetterContent::KeyOnly).0 == Disposition::Drop
     }
 
     /// Handles a message that exceeds the frame limit as `how` says: holds it, counts it as

@@ -166,13 +166,15 @@ impl Reporter {
                  max_line_bytes is {}",
                 self.plan.max_line_bytes
             );
-            let skip = "set `on_admission_failure = \"drop\"` in \
-                        [sources.<source>.routing.admission], which loses every such line \
-                        (\"dead_letter\" keeps its place), then <reload>";
+            let losing = [
+                "drop such lines, which loses them: <set-drop>, then <reload>",
+                "record only their places as dead letters, which loses their content: \
+                 <accept-bare-letters>, then <reload>",
+            ];
             let raise = (size <= MAX_LINE_BYTES).then(|| {
                 format!("set `max_line_bytes = \"{size}B\"` in [sources.<source>], then <reload>")
             });
-            let advice = Some(raise.into_iter().chain([skip.to_owned()]).collect());
+            let advice = Some(raise.into_iter().chain(losing.map(str::to_owned)).collect());
             return Problem { reason: reason::LINE_TOO_LONG, detail, advice };
         }
         if let Some((entry, error)) = entries().find_map(|it| Some((it, it.error.as_ref()?))) {

@@ -193,9 +193,9 @@ variants! {
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
         "drop such messages, which loses them: <set-drop> and <reload>";
     HELD_TOO_LARGE = DESTINATION_REFUSED,
-        "a message is held, because it is larger than Iggy allows" =>
+        "a message is held, because it is larger than Iggy allows, even as a dead letter" =>
         if Polled "correct the row where it is stored, and <restart>",
-        "record such messages as dead letters, which loses their payloads: <set-dead-letter>, \
-         and <reload>",
-        "drop such messages, which loses them: <set-drop> and <reload>";
+        "drop such messages, which loses them: <set-drop> and <reload>",
+        "record only their keys as dead letters, which loses their payloads: \
+         <accept-bare-letters>, and <reload>";
 }

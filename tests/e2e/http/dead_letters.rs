@@ -321,11 +321,23 @@ fn chosen_letters_go_to_another_topic_or_are_discarded_after_a_confirmation() {
 #[test]
 fn a_letter_without_its_payload_is_sent_nowhere() {
     let hide = "[sources.hooks.transforms.delete_fields]\npaths = ['card.number']";
-    let rig = Rig::new(&format!("{}{hide}\n{LETTERS}", super::BOUND));
+    let accept = "accept_risks = ['letter_without_payload']\n";
+    let rig = Rig::new(&format!("{accept}{}{hide}\n{LETTERS}", super::BOUND));
     let _daemon = rig.start();
     rig.post("", "text").assert(200, "");
     replay(&rig, "replay --to hooks/parked", [0, 1]);
     assert!(rig.broker.end("hooks", "parked", 0).is_err());
+}
+
+#[test]
+fn a_request_is_refused_if_its_letter_would_lack_the_payload() {
+    let hide = "[sources.hooks.transforms.delete_fields]\npaths = ['card.number']";
+    let rig = Rig::new(&format!("{}{hide}\n{LETTERS}", super::BOUND));
+    let daemon = rig.start();
+    rig.post("", "text").assert(422, "delete_fields cannot read it");
+    rig.post("", "{}").assert(200, "");
+    assert_eq!(rig.payloads("all"), ["{}"]);
+    daemon.says("letter_without_payload");
 }
 
 #[test]

@@ -76,7 +76,8 @@ fn a_batch_is_answered_once_every_element_is_acked() {
 #[test]
 fn the_dead_letter_of_an_unreadable_body_does_not_have_it() {
     let rig = Rig::new(&format!(
-        "{BOUND}{DELETE}[sources.hooks.routing.admission]\non_admission_failure = \"dead_letter\"\n\
+        "accept_risks = ['letter_without_payload']\n{BOUND}{DELETE}\
+         [sources.hooks.routing.admission]\non_admission_failure = \"dead_letter\"\n\
          dead_letter = {{ stream = \"hooks\", topic = \"dead\" }}"
     ));
     let _daemon = rig.start();

@@ -32,6 +32,7 @@ fn arrived(stage: &Stage, daemon: &mut Daemon, key: &str, topic: &str, ids: &[i6
 const DROP: &str = "on_admission_failure = \"drop\"\n";
 const LETTERS: &str = "on_admission_failure = \"dead_letter\"\n\
                        dead_letter = { stream = \"$stream\", topic = \"dead\" }\n";
+const BARE_LETTERS: &str = "accept_risks = ['letter_without_payload']\n";
 
 #[test]
 fn a_full_table_of_destinations_holds_in_every_mode_unless_the_policy_makes_dead_letters() {
@@ -216,7 +217,7 @@ fn a_message_that_fits_no_frame_is_refused_before_it_is_sent() {
     let policies = if soak() { &policies[..] } else { &policies[..1] };
     for (key, policy) in policies {
         let admission = format!("[sources.{key}.routing.admission]\n{policy}");
-        stage.add_source(key, &format!("{bound}{admission}"));
+        stage.add_source(key, &format!("{BARE_LETTERS}{bound}{admission}"));
     }
     // The stage's own source captures another table.
     stage.pg.sql("create table other (id bigint primary key)");
@@ -259,7 +260,7 @@ fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row() {
         ("lines", "decoder = \"test_decoding\""),
     ];
     for (key, way) in ways {
-        stage.add_source(key, &format!("{way}\n{}", source(key, LETTERS)));
+        stage.add_source(key, &format!("{BARE_LETTERS}{way}\n{}", source(key, LETTERS)));
     }
     let mut daemon = stage.all_streaming(1 + ways.len());
     stage.pg.sql(

@@ -142,7 +142,8 @@ fn kills_lose_no_message_of_a_large_transaction_or_around_it() {
 fn an_oversized_message_is_skipped_or_refused_by_its_prefix() {
     let dead = "[sources.shop.routing.admission]\non_admission_failure = \"dead_letter\"\n\
                 dead_letter = { stream = \"$stream\", topic = \"dead\" }";
-    let stage = Stage::new("select 1", &format!("{BOUND}{dead}"));
+    let accept = "accept_risks = ['letter_without_payload']\n";
+    let stage = Stage::new("select 1", &format!("{accept}{BOUND}{dead}"));
     let mut daemon = stage.streaming();
     for (is_transactional, prefix) in [(true, "other"), (true, "outbox"), (false, "outbox")] {
         stage.pg.sql(&emit(is_transactional, prefix, "repeat('x', 68000000)"));

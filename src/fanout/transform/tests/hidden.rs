@@ -2,6 +2,7 @@
 
 use super::nested::refusal;
 use super::*;
+use crate::fanout::writer::PayloadDefect;
 
 const MASK: &str = "update_fields.fields = [{ key = 'card', value.static = 0 }]";
 
@@ -14,6 +15,22 @@ fn a_transform_that_hides_refuses_an_unreadable_payload_by_default() {
     }
     let add = Rig::new("add_fields.fields = [{ key = 'card', value.static = 0 }]");
     assert_eq!(refusal(&add, b"text"), None);
+}
+
+#[test]
+fn an_invalid_value_that_a_letter_may_not_store_becomes_one_only_with_the_risk() {
+    let letters = "[sources.x.routing.admission]\non_admission_failure = 'dead_letter'\n\
+                   dead_letter = { stream = 's', topic = 'dead' }";
+    let add = "add_fields.fields = [{ key = 'n', value.static = 0 }]";
+    for (edit, risks, is_letter) in [(add, "", true), (MASK, "", false), (MASK, BARE_LETTERS, true)]
+    {
+        let mut rig = Rig::accepting(risks, &format!("{edit}\n{letters}"));
+        let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
+        let invalid = PayloadDefect::Invalid(b"card=1".to_vec());
+        let is_written = batch.dead_letter_defective(&rig.route, Bytes(2, b""), invalid);
+        assert_eq!(is_written, is_letter, "{edit} {risks}");
+        assert!(batch.dead_letter_defective(&rig.route, Bytes(4, b""), PayloadDefect::Missing));
+    }
 }
 
 #[test]

@@ -183,9 +183,14 @@ fn what_names_a_row_lacks_the_columns_that_are_removed() {
 #[test]
 fn a_refused_message_follows_the_admission_policy() {
     let letters = "\"dead_letter\"\ndead_letter = { stream = \"s\", topic = \"dead\" }";
-    for (policy, written, held) in [("\"error\"", 1, 1), ("\"drop\"", 0, 0), (letters, 1, 0)] {
+    for (policy, risks, written, held) in [
+        ("\"error\"", "", 1, 1),
+        ("\"drop\"", "", 0, 0),
+        (letters, "", 1, 1),
+        (letters, BARE_LETTERS, 1, 0),
+    ] {
         let admission = format!("[sources.x.routing.admission]\non_admission_failure = {policy}");
-        let mut rig = Rig::new(&format!("{DELETE}\n{admission}"));
+        let mut rig = Rig::accepting(risks, &format!("{DELETE}\n{admission}"));
         let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
         let Ok(()) = batch.append(&rig.route, Bytes(1, b"text"));
         assert_eq!(rig.producer.open_messages(), written, "{policy}");
