@@ -5,11 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Uri;
 use rustls::pki_types::CertificateDer;
 use ureq::config::Config;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Error};
 
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 use crate::tls_errors::{self, TlsPeer};
 
@@ -30,6 +34,7 @@ pub(crate) fn download(
     url: &Secret,
     headers: &[(String, Secret)],
     timeout: Duration,
+    guard: &CredentialGuard,
 ) -> Result<Vec<u8>, Failure> {
     let describe = |error| {
         let (cause, is_transient) = match error {
@@ -43,7 +48,7 @@ pub(crate) fn download(
         };
         Failure { cause, is_transient }
     };
-    let mut request = Agent::from(config(timeout, true)).get(url.expose());
+    let mut request = guarded_agent(config(timeout, true), guard).get(url.expose());
     for (name, value) in headers {
         request = request.header(name, value.expose());
     }
@@ -60,11 +65,35 @@ pub(crate) fn download(
 /// The text of a failed request. The library's own text for a failure of TLS shows Rust's names.
 pub(crate) fn describe_error(error: &Error) -> String {
     let tls = match error {
+        // Only the guard's refusal has this form, to which the library would add "other: ".
+        Error::Other(refusal) => return refusal.to_string(),
         Error::Rustls(cause) => Some(cause),
         Error::Io(cause) => tls_errors::find(cause),
         _ => None,
     };
     tls.map_or_else(|| error.to_string(), |cause| tls_errors::describe(cause, TlsPeer::Server))
+}
+
+/// A client that connects only to the addresses that `guard` allows.
+pub(crate) fn guarded_agent(config: Config, guard: &CredentialGuard) -> Agent {
+    Agent::with_parts(config, DefaultConnector::default(), GuardedResolver(guard.clone()))
+}
+
+/// Judges the very addresses that are dialled. A separate lookup could get other ones.
+#[derive(Debug)]
+struct GuardedResolver(CredentialGuard);
+
+impl Resolver for GuardedResolver {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, Error> {
+        let found = DefaultResolver::default().resolve(uri, config, timeout)?;
+        self.0.check(&found).map_err(|refusal| Error::Other(Box::new(refusal)))?;
+        Ok(found)
+    }
 }
 
 /// A client that talks to the named host alone: it follows no redirect and uses no proxy. The

@@ -56,6 +56,7 @@
 mod admin;
 pub mod batch;
 mod bench;
+mod clear_text;
 pub mod cli;
 mod commit;
 mod iggy_client;

@@ -4,11 +4,14 @@
 
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpStream, ToSocketAddrs};
 use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
+use clap::Args;
+
+use crate::clear_text::{self, CredentialGuard};
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::HEADER_LEN;
@@ -33,6 +36,32 @@ pub struct ServerLogin {
     pub password: String,
     /// `None` for plain TCP.
     pub(crate) tls: Option<TlsPlan>,
+    /// The code of a risk that the command line accepts for this server.
+    pub(crate) accepted_risk: Option<String>,
+}
+
+/// The flag that goes with `--up` and `--down`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RiskOption {
+    /// Accept this risk: credentials travel in clear text to an address that is not private
+    #[arg(long, value_name = "CODE", value_parser = [clear_text::CODE], requires = "up")]
+    accept_risk: Option<String>,
+}
+
+impl RiskOption {
+    /// The server of a flag, with the accepted risk.
+    pub fn apply(&self, server: Option<&ServerLogin>) -> Option<ServerLogin> {
+        Some(ServerLogin { accepted_risk: self.accept_risk.clone(), ..server?.clone() })
+    }
+
+    /// The servers of `--up` and `--down`, with the accepted risk.
+    pub fn apply_to_both(
+        &self,
+        up: Option<&ServerLogin>,
+        down: Option<&ServerLogin>,
+    ) -> Option<(ServerLogin, ServerLogin)> {
+        self.apply(up).zip(self.apply(down))
+    }
 }
 
 /// A logged-in connection.
@@ -71,7 +100,13 @@ impl ServerLogin {
     /// A broker in this process.
     pub fn local(address: impl ToString) -> ServerLogin {
         let iggy = || "iggy".to_owned();
-        ServerLogin { address: address.to_string(), username: iggy(), password: iggy(), tls: None }
+        ServerLogin {
+            address: address.to_string(),
+            username: iggy(),
+            password: iggy(),
+            tls: None,
+            accepted_risk: None,
+        }
     }
 
     /// `user:password@host:port`, the form that [`FromStr`] parses.
@@ -87,6 +122,17 @@ impl ServerLogin {
         Credentials::Password { username, password }
     }
 
+    /// Fails if a login would expose the credentials. [`BenchClient`] does not judge that itself.
+    pub(super) fn refuse_clear_text(&self) -> io::Result<()> {
+        if self.tls.is_some() || self.accepted_risk.is_some() {
+            return Ok(());
+        }
+        let code = clear_text::CODE;
+        let advice = format!("add ?tls=true; or accept the risk with --accept-risk {code}");
+        let found = Vec::from_iter(self.address.to_socket_addrs()?);
+        CredentialGuard::PrivateOnly { advice }.check(&found).map_err(io::Error::other)
+    }
+
     /// The table `[clusters.<key>]` of a daemon's configuration.
     pub(crate) fn config_table(&self, key: &str) -> String {
         let [address, user, password] =
@@ -99,6 +145,9 @@ impl ServerLogin {
             let keys =
                 keys.filter_map(|(key, value)| Some((key.to_owned(), value.clone()?.into())));
             table += &format!("tls = {}\n", toml::Value::Table(keys.collect()));
+        }
+        if let Some(code) = &self.accepted_risk {
+            table += &format!("accept_risks = [{code:?}]\n");
         }
         table
     }
@@ -147,7 +196,7 @@ impl FromStr for ServerLogin {
         port.ok_or("expected host:port, or user:password@host:port")?;
         let username = username.to_owned();
         let password = password.to_owned();
-        Ok(ServerLogin { address, username, password, tls })
+        Ok(ServerLogin { address, username, password, tls, accepted_risk: None })
     }
 }
 

@@ -14,7 +14,20 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Traffic", &["topics", "partitions", "record", "sends", "rate", "busy"]),
     ("Mirror", &["shards", "verify", "max-batch-bytes", "route-topics", "gateway"]),
     ("Comparison", &["peer", "baseline-version", "baseline-topics"]),
-    ("Servers", &["server-version", "round-trip", "up", "down", "tls", "config", "from", "to"]),
+    (
+        "Servers",
+        &[
+            "server-version",
+            "round-trip",
+            "up",
+            "down",
+            "tls",
+            "accept-risk",
+            "config",
+            "from",
+            "to",
+        ],
+    ),
     (
         "Emulated link",
         &[

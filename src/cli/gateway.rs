@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpSocket, UnixStream};
 use super::{Exit, report};
 use crate::admin::gateway::GatewayView;
 use crate::admin::tls::ServerCertificate;
+use crate::clear_text::{self, CredentialGuard};
 use crate::config::access::{TlsPlan, is_domain};
 use crate::config::http::listener::TlsFiles;
 use crate::config::{address_problem, with_default_port};
@@ -54,6 +55,9 @@ pub(crate) struct GatewayArgs {
     /// The name in the nodes' certificates, in place of the host in --to
     #[arg(long, value_name = "NAME", requires = "node_tls", value_parser = domain)]
     node_domain: Option<String>,
+    /// Accept this risk: credentials travel in clear text to an address that is not private
+    #[arg(long, value_name = "CODE", value_parser = [clear_text::CODE])]
+    accept_risk: Option<String>,
     /// The number of threads; by default one for each CPU that the process may use
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     shards: Option<u16>,
@@ -174,11 +178,27 @@ impl GatewayArgs {
         Ok(GatewayOptions {
             nodes: self.to.clone(),
             node_tls,
+            guard: self.guard()?,
             login_timeout: self.login_timeout,
             max_connections: self.max_connections,
             cpus,
             is_pinned,
         })
+    }
+
+    /// Fails if a node has a literal address that must not get the credentials.
+    fn guard(&self) -> Result<CredentialGuard, String> {
+        if self.node_tls || self.accept_risk.is_some() {
+            return Ok(CredentialGuard::AnyAddress);
+        }
+        let advice = format!(
+            "enable TLS on the nodes, and start the gateway with --node-tls; or accept the risk \
+             with the gateway's --accept-risk {}",
+            clear_text::CODE
+        );
+        let guard = CredentialGuard::PrivateOnly { advice };
+        self.to.iter().try_for_each(|node| guard.check_literal(node)).map_err(text)?;
+        Ok(guard)
     }
 
     fn certificate(&self) -> Result<Option<ServerCertificate>, String> {

@@ -12,6 +12,7 @@ use clap::Args;
 use self::display::TerminalDisplay;
 use super::remote::{DaemonFlags, SourceHandle};
 use super::{Exit, report};
+use crate::clear_text;
 use crate::config::{Secrets, SystemSecrets, value};
 use crate::ops::exit::CommandError;
 use crate::ops::migrate::directory::{MigrationDir, MigrationSettings, SOURCE};
@@ -52,6 +53,9 @@ pub(super) struct MigrateArgs {
     /// Accept the loss of messages that the old cluster removed before they were copied
     #[arg(long)]
     accept_loss: bool,
+    /// Accept this risk: credentials travel in clear text to an address that is not private
+    #[arg(long, value_name = "CODE", value_parser = [clear_text::CODE])]
+    accept_risk: Option<String>,
     /// Fail if copying makes no progress for this long
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "2m")]
     timeout: Duration,
@@ -86,6 +90,7 @@ fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
             include: args.include.iter().map(|it| split_pattern(it)).collect(),
             exclude: args.exclude.iter().map(|it| split_pattern(it)).collect(),
             consumers: args.consumer.clone(),
+            accepted_risk: args.accept_risk.clone(),
         },
         goal: match (args.finish, args.follow) {
             (true, _) => MigrationGoal::Finish,

@@ -12,6 +12,7 @@ use super::connection_string::{self, TlsWishes};
 use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Section, short, words};
 use super::secret::{self, Secrets, credential_problem};
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 
 /// The part of a [`ClusterPlan`] that the thread which dials keeps up to date.
@@ -24,6 +25,8 @@ pub struct AccessPlan {
     pub(crate) congestion_control: CongestionControl,
     /// `host:port` of each gateway, in the order in which they are tried.
     pub(crate) gateways: Vec<String>,
+    /// Applies to the gateways if there are any, and otherwise to the nodes.
+    pub(crate) guard: CredentialGuard,
 }
 
 /// `congestion_control`.

@@ -12,6 +12,8 @@ use super::describe::Used;
 use super::error::ConfigErrors;
 use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Document, Section, short, words};
+use super::risk::{AcceptedRisks, refuse_public_literals};
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 
 /// The clusters of a configuration file, valid or not.
@@ -158,6 +160,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
     let allow_untested_server = section.boolean_or("allow_untested_server", false);
     let congestion_control = access::read_congestion_control(section);
     let gateways = read_gateways(section);
+    let guard = read_guard(section, tls.is_some(), addresses.as_deref(), &gateways);
     let addresses = addresses?;
     let settle = Settle {
         configured: settle.unwrap_or(usual_settle(addresses.len())),
@@ -177,10 +180,31 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
         request_timeout,
         settle,
         allow_untested_server,
-        access: AccessPlan { tls, login: None, congestion_control, gateways },
+        access: AccessPlan { tls, login: None, congestion_control, gateways, guard },
     };
     plan.access.login = LoginPlan::of(section, &plan, wishes);
     named.then_some(plan)
+}
+
+/// Judges the addresses that the daemon dials itself. A gateway judges the hop to its nodes.
+fn read_guard(
+    section: &Section<'_>,
+    has_tls: bool,
+    addresses: Option<&[String]>,
+    gateways: &[String],
+) -> CredentialGuard {
+    let server = if gateways.is_empty() { "server" } else { "gateway" };
+    let setting = match section.has("connection_string") {
+        true => "tls=true to the connection string",
+        false => "the cluster's tls table",
+    };
+    let remedy = format!("enable TLS on the {server}, and add {setting}");
+    let guard = AcceptedRisks::read(section).credential_guard(!has_tls, &remedy, section);
+    let keys = ["gateway", "connection_string", "addresses"];
+    let key = keys.into_iter().find(|key| section.has(key)).unwrap_or("address");
+    let dialled = if gateways.is_empty() { addresses.unwrap_or_default() } else { gateways };
+    refuse_public_literals(section, key, &guard, dialled);
+    guard
 }
 
 fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<ConnectionString> {

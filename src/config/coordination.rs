@@ -8,9 +8,11 @@ use std::time::Duration;
 use super::access::{self, TlsPlan};
 use super::clusters::{address_problem, is_cluster_key};
 use super::reader::{ExpandedText, Section, short, words};
+use super::risk::{AcceptedRisks, refuse_public_literals};
 use super::secret::{Secrets, credential_problem};
 use super::value::show_duration;
 use super::{Config, SourcePlan};
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 
 const IDENTITY_KEYS: [&str; 2] = ["cert_file", "key_file"];
@@ -35,6 +37,7 @@ pub(crate) struct CoordinationPlan {
     pub login: Option<EtcdLogin>,
     /// `None` for `http://`.
     pub tls: Option<ClientTls>,
+    pub guard: CredentialGuard,
 }
 
 /// A `tls` table that may name a client certificate.
@@ -99,6 +102,7 @@ pub(super) fn read(root: &Section<'_>) -> Option<CoordinationPlan> {
     let lease = read_lease(&section);
     let login = read_login(&section);
     let tls = section.table("tls").map(|table| read_tls(&table, "coordination_tls"));
+    let risks = AcceptedRisks::read(&section);
     let endpoints = endpoints?;
     let is_https = endpoints.iter().any(|url| url.starts_with("https:"));
     if tls.is_some() && !is_https {
@@ -106,7 +110,11 @@ pub(super) fn read(root: &Section<'_>) -> Option<CoordinationPlan> {
         section.fail("tls", words("a tls table next to http://", "https:// URLs", advice));
     }
     let tls = is_https.then(|| tls.unwrap_or_default());
-    Some(CoordinationPlan { endpoints, group: group?, lease, member, login, tls })
+    let remedy = "enable TLS in etcd, and write its URLs with https://";
+    let guard = risks.credential_guard(login.is_some() && !is_https, remedy, &section);
+    let hosts = Vec::from_iter(endpoints.iter().filter_map(|url| url.strip_prefix("http://")));
+    refuse_public_literals(&section, "etcd", &guard, &hosts);
+    Some(CoordinationPlan { endpoints, group: group?, lease, member, login, tls, guard })
 }
 
 fn read_endpoints(section: &Section<'_>) -> Option<Vec<String>> {

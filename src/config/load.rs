@@ -76,9 +76,12 @@ impl Config {
         Config::from_text(path, read_config(path)?.expose(), credentials, directions)
     }
 
-    /// Like [`Config::load`], for the text that is going to be saved at `path`.
+    /// Like [`Config::load`], for a text that a command has made from its flags, and is going to
+    /// save at `path`.
     pub fn load_text(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
-        Config::from_text(path, text, true, &direction::saved)
+        let name = path.display().to_string();
+        let document = Document::new(text, &name, &SystemSecrets, true).with_risk_flag();
+        Config::from_document(path, &document.with_directions(&direction::saved))
     }
 
     fn from_text(
@@ -87,11 +90,14 @@ impl Config {
         credentials: bool,
         directions: Directions<'_>,
     ) -> Result<Config, ConfigErrors> {
-        let service = Service::of_this_process();
         let name = path.display().to_string();
         let document = Document::new(text, &name, &SystemSecrets, credentials);
-        let document = document.with_directions(directions);
-        Ok(Config { file: std::path::absolute(path).ok(), service, ..super::read(&document)? })
+        Config::from_document(path, &document.with_directions(directions))
+    }
+
+    fn from_document(path: &Path, document: &Document<'_>) -> Result<Config, ConfigErrors> {
+        let service = Service::of_this_process();
+        Ok(Config { file: std::path::absolute(path).ok(), service, ..super::read(document)? })
     }
 }
 

@@ -36,6 +36,8 @@ pub(crate) struct Document<'d> {
     credentials: bool,
     /// Whether some references may stay unresolved; see [`stand_in`].
     has_stand_ins: bool,
+    /// The text was made from a command line, on which `--accept-risk` accepts a risk.
+    has_risk_flag: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
     pub(super) record: RecordedKeys,
@@ -90,6 +92,7 @@ impl<'d> Document<'d> {
             secrets,
             credentials,
             has_stand_ins: false,
+            has_risk_flag: false,
             findings,
             warnings,
             record,
@@ -99,6 +102,10 @@ impl<'d> Document<'d> {
 
     pub fn with_stand_ins(self) -> Self {
         Document { has_stand_ins: true, ..self }
+    }
+
+    pub fn with_risk_flag(self) -> Self {
+        Document { has_risk_flag: true, ..self }
     }
 
     pub fn with_directions(self, directions: Directions<'d>) -> Document<'d> {
@@ -181,6 +188,11 @@ impl<'t> Section<'t> {
 
     pub fn has(&self, key: &str) -> bool {
         self.table.contains_key(key)
+    }
+
+    /// Whether the operator accepts a risk with `--accept-risk`, and not in this table.
+    pub fn has_risk_flag(&self) -> bool {
+        self.doc.has_risk_flag
     }
 
     /// Dotted path of a key of this table.

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use super::reader::Section;
+use super::reader::{Section, words};
+use crate::clear_text::{self, CredentialGuard};
 
 const KEY: &str = "accept_risks";
 
@@ -29,6 +30,8 @@ pub(crate) enum Risk {
     NumericName,
     /// A message is confirmed upstream although its dead letter has only its key.
     LetterWithoutPayload,
+    /// A password or a token would travel without TLS to an address that is not private.
+    ClearTextCredentials,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
@@ -41,6 +44,7 @@ const CODES: &[(&str, Risk)] = &[
     ("foreign_session", Risk::ForeignSession),
     ("numeric_name", Risk::NumericName),
     ("letter_without_payload", Risk::LetterWithoutPayload),
+    (clear_text::CODE, Risk::ClearTextCredentials),
 ];
 
 impl Risk {
@@ -55,7 +59,7 @@ impl Risk {
     }
 }
 
-/// The risks that a source accepts.
+/// The risks that a source, a cluster or `[coordination]` accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AcceptedRisks(BTreeSet<Risk>);
 
@@ -87,10 +91,41 @@ impl AcceptedRisks {
     }
 
     /// The advice for a risk that the file alone shows: the remedy, and then the accepting line in
-    /// the table `source`.
+    /// the table `source`, or the flag that stands for it.
     pub fn advice(risk: Risk, remedy: &str, source: &Section<'_>) -> String {
         let code = risk.code();
         format!("{remedy}; or accept the risk with {KEY} = [\"{code}\"] in [{}]", source.path())
+        if source.has_risk_flag() {
+            return format!("{remedy}; or accept the risk with --accept-risk {code}");
+        }
+        format!("{remedy}; or accept the risk with {KEY} = [{code:?}] in [{}]", source.path())
+    }
+
+    /// The guard for a client of the table `owner`, which has accepted these risks.
+    pub fn credential_guard(
+        &self,
+        sends_clear_text: bool,
+        remedy: &str,
+        owner: &Section<'_>,
+    ) -> CredentialGuard {
+        let risk = Risk::ClearTextCredentials;
+        if !sends_clear_text || self.has(risk) {
+            return CredentialGuard::AnyAddress;
+        }
+        CredentialGuard::PrivateOnly { advice: AcceptedRisks::advice(risk, remedy, owner) }
+    }
+}
+
+/// Refuses `key` if one of its `hosts` is an IP address that the guard does not allow. The finding
+/// does not show the address, which may be part of a secret.
+pub(super) fn refuse_public_literals(
+    section: &Section<'_>,
+    key: &str,
+    guard: &CredentialGuard,
+    hosts: &[impl AsRef<str>],
+) {
+    if let Err(refusal) = hosts.iter().try_for_each(|host| guard.check_literal(host.as_ref())) {
+        section.fail(key, words(clear_text::HARM, "TLS, or a private address", refusal.advice));
     }
 }
 
@@ -135,6 +170,70 @@ mod tests {
         let code = CODES[0].0;
         let error = accepted(&format!("['{code}x']")).unwrap_err();
         assert!(error.contains(&format!("did you mean {code:?}?")), "{error}");
+    }
+
+    /// The errors of a file that ends with these tables.
+    fn errors(tables: &str) -> String {
+        let text = format!(
+            "[daemon]\nstate_dir = '/s'\n[clusters.a]\naddress = '127.0.0.1:1'\ntoken = 't'\n\
+             [sources.r]\nkind = 'random'\nto = 'a'\nstream = 's'\ntopic = 't'\n{tables}"
+        );
+        let errors = Config::parse(&text, "t.toml", &SystemSecrets).err();
+        errors.map(|it| it.to_string()).unwrap_or_default()
+    }
+
+    const CLUSTER: &str = "[clusters.x]\ntoken = 'hunter2'\n";
+    const MQTT: &str = "[sources.x]\nkind = 'mqtt'\nto = 'a'\nstream = 's'\ntopic = 'x'\n\
+                        subscriptions = [{ filter = 'a' }]\n";
+    const SEARCH: &str =
+        "[sources.x]\nkind = 'elasticsearch'\nto = 'a'\nstream = 's'\ntopic = 'x'\nindex = 'i'\n";
+    const ROUTED: &str = "[sources.x]\nkind = 'random'\nto = 'a'\n\
+                          transforms.route.topic_field = 'f'\n\
+                          transforms.route.default_stream = 's'\n\
+                          transforms.route.default_topic = 'x'\n";
+    const GROUP: &str = "[coordination]\ngroup = 'g'\n";
+    const LOGIN: &str = "username = 'u'\npassword = 'hunter2'";
+
+    #[test]
+    fn credentials_in_clear_text_to_a_public_address_are_refused_until_accepted() {
+        let url = "transforms.route.mapping_url";
+        let header = "transforms.route.mapping_auth_header = 'hunter2'";
+        for (table, keys) in [
+            ("clusters.x", format!("{CLUSTER}address = '192.0.2.1'")),
+            ("clusters.x", format!("{CLUSTER}addresses = ['10.0.0.1', '192.0.2.1']")),
+            ("clusters.x", format!("{CLUSTER}address = 'n'\ngateway = '192.0.2.1:1'")),
+            ("clusters.x", "[clusters.x]\nconnection_string = 'iggy://hunter2@192.0.2.1:1'".into()),
+            ("sources.x", format!("{MQTT}broker_url = 'mqtt://192.0.2.1'\n{LOGIN}")),
+            ("sources.x", format!("{SEARCH}url = 'http://192.0.2.1:1/a'\n{LOGIN}")),
+            ("sources.x", format!("{ROUTED}{url} = 'http://192.0.2.1/m'\n{header}")),
+            ("sources.x", format!("{ROUTED}{url} = 'http://u:hunter2@192.0.2.1/m'")),
+            ("sources.x", format!("{ROUTED}{url} = 'http://192.0.2.1/m?key=hunter2'")),
+            ("coordination", format!("{GROUP}etcd = ['http://192.0.2.1:1']\n{LOGIN}")),
+        ] {
+            let line = format!("{KEY} = [{:?}]", clear_text::CODE);
+            let refusal = errors(&keys);
+            assert!(refusal.ends_with(&format!("{line} in [{table}]")), "{keys}: {refusal}");
+            assert!(!refusal.contains("hunter2"), "{refusal}");
+            assert_eq!(errors(&format!("{keys}\n{line}")), "", "{keys}");
+            assert_eq!(errors(&keys.replace("192.0.2.1", "192.168.2.1")), "", "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_public_address_is_no_risk_with_tls_or_without_credentials() {
+        for keys in [
+            format!("{CLUSTER}address = '192.0.2.1'\ntls = {{}}"),
+            format!("{MQTT}broker_url = 'mqtts://192.0.2.1'\n{LOGIN}"),
+            format!("{MQTT}broker_url = 'mqtt://192.0.2.1'"),
+            format!("{SEARCH}url = 'https://192.0.2.1'\n{LOGIN}"),
+            format!("{SEARCH}url = 'http://192.0.2.1'"),
+            format!("{ROUTED}transforms.route.mapping_url = 'https://u:p@192.0.2.1/m'"),
+            format!("{ROUTED}transforms.route.mapping_url = 'http://192.0.2.1/m'"),
+            format!("{GROUP}etcd = ['https://192.0.2.1:1']\n{LOGIN}"),
+            format!("{GROUP}etcd = ['http://192.0.2.1:1']"),
+        ] {
+            assert_eq!(errors(&keys), "", "{keys}");
+        }
     }
 
     #[test]

@@ -214,6 +214,10 @@ impl Connector<'_> {
             (None, Some(_)) => route.unreachable(&format!("the name does not resolve: {why}")),
             (None, None) => ConnFailure::Resolve { address: route.address.into(), why },
         })?;
+        route.access.guard.check(&found).map_err(|refusal| ConnFailure::ClearText {
+            address: route.address.into(),
+            why: route.explain(&refusal.to_string()),
+        })?;
         let mut last = route.unreachable("the name has no address");
         let mut unanswered = None;
         for (index, to) in found.iter().enumerate() {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::tcp;
 use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust, read_named};
+use crate::clear_text::CredentialGuard;
 use crate::config::access::{AccessPlan, Authorities, CongestionControl, TlsPlan};
 use crate::config::{ClusterPlan, Credentials, SystemSecrets};
 use crate::ingest::pg_io::TlsFault;
@@ -18,6 +19,7 @@ pub(crate) struct Access {
     pub tls: Option<Tls>,
     /// Empty if the nodes are dialled directly.
     pub gateways: Vec<String>,
+    pub guard: CredentialGuard,
     pub congestion_control: CongestionControl,
     pub can_enlarge_send_buffer: bool,
     /// The cluster is from a configuration that could turn TLS on.
@@ -53,6 +55,7 @@ impl Access {
         let congestion_control =
             loaded.as_ref().map(|it| it.plan.congestion_control.clone()).unwrap_or_default();
         let gateways = loaded.as_ref().map(|read| read.plan.gateways.clone()).unwrap_or_default();
+        let guard = loaded.as_ref().map_or(&cluster.access.guard, |it| &it.plan.guard).clone();
         let can_enlarge_send_buffer = loaded.as_ref().is_some_and(|it| it.can_enlarge_send_buffer);
         let (has_files, credentials, tls, version) = loaded
             .map(|it| (it.plan.has_files(), it.credentials, it.tls, it.version))
@@ -62,6 +65,7 @@ impl Access {
             credentials,
             tls,
             gateways,
+            guard,
             congestion_control,
             can_enlarge_send_buffer,
             is_configured,

@@ -26,6 +26,9 @@ pub enum ConnFailure {
     /// TLS failed in a way that the operator has to correct, such as an untrusted certificate.
     #[error("{address} cannot be reached: TLS: {why}")]
     Tls { address: String, why: String },
+    /// No connection was made, because it would have exposed the credentials.
+    #[error("{address} is not dialled: {why}")]
+    ClearText { address: String, why: String },
     /// The password is wrong, the token unknown or the user inactive. A retry will not help.
     #[error("{address} refused the login: {why}")]
     Login { address: String, why: String },
@@ -80,14 +83,16 @@ impl ConnFailure {
         matches!(
             self,
             ConnFailure::Tls { .. }
+                | ConnFailure::ClearText { .. }
                 | ConnFailure::Login { .. }
                 | ConnFailure::UnknownProtocol { .. }
                 | ConnFailure::UntestedServer { .. }
         )
     }
 
+    /// Whether TLS has failed, or is missing where the credentials need it.
     pub fn is_tls(&self) -> bool {
-        matches!(self, ConnFailure::Tls { .. })
+        matches!(self, ConnFailure::Tls { .. } | ConnFailure::ClearText { .. })
     }
 
     /// Whether the connection ended without our closing it.
@@ -97,16 +102,13 @@ impl ConnFailure {
 
     /// Whether the attempt failed before the server could answer a login.
     pub fn is_dial_failure(&self) -> bool {
-        matches!(
-            self,
-            ConnFailure::Resolve { .. } | ConnFailure::Dial { .. } | ConnFailure::Tls { .. }
-        )
+        matches!(self, ConnFailure::Resolve { .. } | ConnFailure::Dial { .. }) || self.is_tls()
     }
 
     /// The reason that status shows. `unreachable` stands for every cause without its own reason.
     pub(crate) fn status_reason(&self, unreachable: Reason) -> Reason {
         match self {
-            ConnFailure::Tls { .. } => reason::CLUSTER_TLS_FAILED,
+            ConnFailure::Tls { .. } | ConnFailure::ClearText { .. } => reason::CLUSTER_TLS_FAILED,
             ConnFailure::Login { .. } => reason::LOGIN_REFUSED,
             ConnFailure::UnknownProtocol { .. } => reason::UNKNOWN_PROTOCOL,
             ConnFailure::UntestedServer { .. } => reason::UNTESTED_SERVER,

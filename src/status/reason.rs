@@ -58,7 +58,8 @@ reasons! {
         "if their addresses have changed, list every node in addresses, and <reload>";
     /// Only one end of the connection uses TLS, or a node's certificate does not match `ca_file` or
     /// `domain` of [the cluster's `tls` table](config.md#tls). Behind a
-    /// [gateway](gateway.md#tls), either hop may have failed.
+    /// [gateway](gateway.md#tls), either hop may have failed. Or the connection has no TLS and
+    /// leads to a public address, which is a [risk](risks.md).
     CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
         "the TLS handshake with a cluster fails" =>
         if FromGateway "if the error names an option of the gateway at <from-gateway>, correct \

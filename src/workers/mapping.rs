@@ -55,5 +55,6 @@ pub(crate) fn url_of(source: &RoutedPlan) -> Option<&MappingUrl> {
 
 fn download(url: &MappingUrl) -> Result<Vec<u8>, String> {
     let headers = url.headers(&SystemSecrets)?;
-    http_client::download(&url.url, &headers, url.timeout).map_err(|failure| failure.cause)
+    http_client::download(&url.url, &headers, url.timeout, &url.guard)
+        .map_err(|failure| failure.cause)
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
@@ -30,7 +30,8 @@ use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::net::access::read_trust_as;
 use crate::shard::message::WorkerHandle;
 use crate::status::reason::{
-    BROKER_LOGIN_REFUSED, BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason, UPSTREAM_PROTOCOL,
+    BROKER_LOGIN_REFUSED, BROKER_NEEDS_TLS, BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason,
+    UPSTREAM_PROTOCOL,
 };
 use crate::tls_errors::{self, TlsPeer};
 
@@ -222,7 +223,10 @@ impl BrokerConnection {
 
 /// Reads the certificates anew each time, so that renewed ones need no restart.
 async fn dial(plan: &MqttPlan) -> Result<Box<dyn BrokerStream>, BrokerFailure> {
-    let socket = within(plan, plan.timeout, TcpStream::connect((&*plan.host, plan.port))).await?;
+    let lookup = lookup_host((plan.host.clone(), plan.port));
+    let found = Vec::from_iter(within(plan, plan.timeout, lookup).await?);
+    plan.guard.check(&found).map_err(|refusal| (BROKER_NEEDS_TLS, refusal.to_string()))?;
+    let socket = within(plan, plan.timeout, TcpStream::connect(found.as_slice())).await?;
     socket.set_nodelay(true).map_err(|error| failed(plan, &error))?;
     let Some(tls) = &plan.tls else { return Ok(Box::new(socket)) };
     let identity = tls.identity.as_ref().map(|(chain, key)| (chain.as_path(), key.as_path()));

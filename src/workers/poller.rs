@@ -79,13 +79,14 @@ impl PollerClient {
     }
 
     fn connect(&self) -> Result<Agent, String> {
-        let PollerPlan { url, timeout, .. } = &*self.plan;
+        let PollerPlan { url, timeout, guard, .. } = &*self.plan;
         let Some(path) = &self.plan.ca_file else {
-            return Ok(http_client::config(*timeout, url.starts_with("https:")).into());
+            let config = http_client::config(*timeout, url.starts_with("https:"));
+            return Ok(http_client::guarded_agent(config, guard));
         };
         let pem = tls::read_named(path, "ca_file").map_err(|error| error.why)?;
         let roots = tls::certificates_in(&pem, "ca_file").map_err(|error| error.why)?;
-        Ok(http_client::config_with_roots(*timeout, &roots).into())
+        Ok(http_client::guarded_agent(http_client::config_with_roots(*timeout, &roots), guard))
     }
 
     fn post(&self, agent: &Agent, query: &Query) -> Result<Answer, ureq::Error> {

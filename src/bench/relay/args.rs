@@ -10,7 +10,7 @@ use super::payloads::PayloadOptions;
 use super::real::ClusterOptions;
 use super::routing::RoutingOptions;
 use super::{Brokers, Copier, CopierKind, Overrides, RUNS_WORTH, Setting};
-use crate::bench::client::ServerLogin;
+use crate::bench::client::{RiskOption, ServerLogin};
 use crate::bench::{flags, progress};
 use crate::loopback::ServerVersion;
 
@@ -62,6 +62,8 @@ pub(crate) struct RelayArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
     pub down: Option<ServerLogin>,
+    #[command(flatten)]
+    pub risk: RiskOption,
     /// Delay each reply of the built-in brokers; --link-round-trip emulates a real distance
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
           value_parser = flags::millis(0..=10_000))]

@@ -183,7 +183,7 @@ impl Bench {
                 None => link_allowance(path, messages.max(args.record.into()), size),
             };
         let real = |server: &Option<ServerLogin>| {
-            let server = server.clone()?;
+            let server = args.risk.apply(server.as_ref())?;
             Some(ServerLogin { tls: server.tls.or(tls.then(Default::default)), ..server })
         };
         let setting = Setting {

@@ -127,7 +127,15 @@ fn accept_any_topic(table: &mut TreeItem) {
     if admission.is_some_and(|admission| admission.get("dead_letter").is_some()) {
         risks.push(table.place.item(Risk::LetterWithoutPayload.code()));
     }
+    risks.push(table.place.item(Risk::ClearTextCredentials.code()));
     table.set("accept_risks", TreeValue::List(risks));
+}
+
+/// Iggy's runtime logs in without TLS at any address, so a translated cluster must do the same.
+pub(super) fn accept_clear_text(mut cluster: TreeItem) -> TreeItem {
+    let risks = vec![cluster.place.item(Risk::ClearTextCredentials.code())];
+    cluster.set("accept_risks", TreeValue::List(risks));
+    cluster
 }
 
 /// Takes `send_mode` and `background` where they say how messages are sent.

@@ -11,6 +11,7 @@ use super::input::TranslationFindings;
 use super::tree::{KeyPlace, TreeItem};
 use super::validate::{self, Validated};
 use super::{directory, runtime, translate};
+use crate::clear_text::CredentialGuard;
 use crate::config::admin::{AdminAccess, read_access};
 use crate::config::describe::{self, ConfigNode};
 use crate::config::reader::{Document, words};
@@ -137,7 +138,7 @@ impl FileAccess for SystemDisk {
         headers: &[(String, Secret)],
         timeout: Duration,
     ) -> Result<Vec<u8>, Failure> {
-        http_client::download(url, headers, timeout)
+        http_client::download(url, headers, timeout, &CredentialGuard::AnyAddress)
     }
 
     fn pause(&self, time: Duration) {

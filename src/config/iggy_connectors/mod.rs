@@ -91,7 +91,10 @@ fn translate(
             let seen = format!("this key and that of {} give the name {name}", other.place.file);
             own.fail(&source.table.place, words(seen, "a name of its own", "change one key"));
         }
-        clusters.put(&upstream_cluster(&name), source.upstream.take());
+        clusters.put(
+            &upstream_cluster(&name),
+            source.upstream.take().map(connector::accept_clear_text),
+        );
         sources.put(&name, source.table);
         sources.put(&name, native);
         findings.warnings.borrow_mut().extend(own.warnings.take());

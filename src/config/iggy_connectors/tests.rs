@@ -452,7 +452,7 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
         "kind = \"postgres_poll\"\npoll_interval = \"10s\"\nbatch_size = 1000\n\
          follow_search_path = true\n\
          accept_risks = ['row_security', 'nullable_tracking_column', \
-         'unordered_tracking_column']\n\
+         'unordered_tracking_column', 'numeric_name', 'clear_text_credentials']\n\
          envelope = \"iggy\"\nimport_state = \"/w/d/local_state/source_x.state\"",
     );
     assert_source(

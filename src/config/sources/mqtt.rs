@@ -14,12 +14,14 @@ use super::{
     LocatedRouted, MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery, policy, read_topic,
 };
 use crate::batch::TopicName;
+use crate::clear_text::CredentialGuard;
 use crate::config::access::is_domain;
 use crate::config::clusters::canonical_address;
 use crate::config::coordination::read_tls;
 use crate::config::describe::Used;
 use crate::config::login_files::following_files;
 use crate::config::reader::{Document, ExpandedText, Section, short, words};
+use crate::config::risk::refuse_public_literals;
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
 use crate::config::{
@@ -55,6 +57,7 @@ pub(crate) struct MqttPlan {
     pub host: String,
     pub port: u16,
     pub tls: Option<ClientTls>,
+    pub guard: CredentialGuard,
     pub protocol: MqttVersion,
     pub client_id: String,
     /// The file names `client_id` or accepts [`Risk::ForeignSession`], so the source may use a
@@ -161,8 +164,8 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let broker = read_broker(section);
     let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
     let client_id = read_client_id(key, section);
-    let adopts_any_session =
-        section.has("client_id") || AcceptedRisks::read(section).has(Risk::ForeignSession);
+    let risks = AcceptedRisks::read(section);
+    let adopts_any_session = section.has("client_id") || risks.has(Risk::ForeignSession);
     let username = read_name(section, "username");
     let password = read_password(section);
     let password = password.map(|secret| following_files(section, "password", secret));
@@ -186,10 +189,14 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let skips_retained = policy(section, "retained", &[("deliver", false), ("skip", true)]);
     let subscriptions = read_subscriptions(section)?;
     let (host, port, tls) = broker?;
+    let remedy = "enable TLS on the broker, and write broker_url with mqtts://";
+    let guard = risks.credential_guard(password.is_some() && tls.is_none(), remedy, section);
+    refuse_public_literals(section, "broker_url", &guard, &[host.as_str()]);
     Some(MqttPlan {
         host,
         port,
         tls,
+        guard,
         protocol,
         client_id,
         adopts_any_session,

@@ -16,10 +16,13 @@ use http::Uri;
 use self::elasticsearch::SearchPlan;
 use self::influxdb::InfluxPlan;
 use super::{MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery};
+use crate::clear_text::CredentialGuard;
 use crate::config::DeliveryPlan;
 use crate::config::login_files::following_files;
 use crate::config::reader::{Section, words};
+use crate::config::risk::refuse_public_literals;
 use crate::config::routing::read_payload_routing;
+use crate::config::transforms::mapping::origin;
 use crate::secret::{Login, Secret};
 
 /// The most hits that Elasticsearch returns by default.
@@ -35,6 +38,7 @@ pub(crate) struct PollerPlan {
     /// `None` for the system's authorities.
     pub ca_file: Option<PathBuf>,
     pub login: Option<PollerLogin>,
+    pub guard: CredentialGuard,
     /// The limit for one request, from the name lookup to the end of the reply.
     pub timeout: Duration,
     /// The pause after a page that is not full.
@@ -138,10 +142,17 @@ fn read(table: &SourceTable<'_>, kind: PollerKindKeys) -> Option<(DeliveryPlan, 
     let bytes = section.size_in("max_reply_bytes", MIN_REPLY_BYTES..=MAX_BATCH_BYTES);
     let max_reply_bytes = section.bytes_or("max_reply_bytes", bytes, 8 << 20);
     let delivery = delivery::read(table, read_payload_routing(section))?;
+    let url = url?;
+    let (has_tls, host, _) = origin(&url).expect("read_url accepts only an HTTP URL");
+    let remedy = "enable TLS on the server, and write url with https://";
+    let sends_clear_text = kind.login.is_some() && !has_tls;
+    let guard = delivery.accepted_risks.credential_guard(sends_clear_text, remedy, section);
+    refuse_public_literals(section, "url", &guard, &[host]);
     let plan = PollerPlan {
-        url: url?,
+        url,
         ca_file,
         login: kind.login,
+        guard,
         timeout,
         interval: kind.interval,
         batch_size,

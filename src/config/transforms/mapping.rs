@@ -16,9 +16,11 @@ use serde_json::{Map, Value, json};
 use super::Transform;
 use super::route::RouteTransform;
 use crate::batch::TopicName;
+use crate::clear_text::CredentialGuard;
 use crate::config::reader::{ExpandedText, Section, short, words};
+use crate::config::risk::refuse_public_literals;
 use crate::config::sources::name_problem;
-use crate::config::{DeliveryPlan, Secrets, secret};
+use crate::config::{AcceptedRisks, DeliveryPlan, Secrets, secret};
 use crate::secret::Secret;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +37,8 @@ pub(crate) struct MappingUrl {
     /// The limit for the whole request.
     pub timeout: Duration,
     headers: Vec<(String, HeaderValue)>,
+    /// [`MappingUrl::guard_credentials`] sets it.
+    pub guard: CredentialGuard,
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +68,20 @@ impl MappingUrl {
             table.fail("mapping_url", words("not an HTTP or HTTPS URL", expected, advice));
             return None;
         }
-        Some(MappingUrl { url, shown: redact(&shown), timeout, headers })
+        let guard = CredentialGuard::AnyAddress;
+        Some(MappingUrl { url, shown: redact(&shown), timeout, headers, guard })
+    }
+
+    /// Keeps the credentials from public addresses, unless the URL has TLS or `source` accepts the
+    /// risk. A header, user information and a query all count, because each can hold a token.
+    pub(super) fn guard_credentials(&mut self, table: &Section<'_>, source: &Section<'_>) {
+        let url = self.url.expose();
+        let Some((has_tls, host, _)) = origin(url) else { return };
+        let has_credentials = !self.headers.is_empty() || redact(url) != url;
+        let sends_clear_text = has_credentials && !has_tls;
+        let remedy = "enable TLS on the server, and write mapping_url with https://";
+        self.guard = AcceptedRisks::read(source).credential_guard(sends_clear_text, remedy, source);
+        refuse_public_literals(table, "mapping_url", &self.guard, &[host]);
     }
 
     /// The headers of the request, or why one cannot be read.

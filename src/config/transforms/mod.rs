@@ -98,7 +98,11 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
     tables.sort_by_key(|(table, name, _)| (**name == "encode", table.at()));
     let transforms = tables.iter().filter_map(|(table, name, read)| {
         table.refuse_unknown(name);
-        read(table)
+        let mut transform = read(table)?;
+        if let Transform::Route(RouteTransform { url: Some(url), .. }) = &mut transform {
+            url.guard_credentials(table, section);
+        }
+        Some(transform)
     });
     let mut transforms: Vec<Transform> = transforms.collect();
     let split = transforms.iter().position(|transform| matches!(transform, Transform::Split(_)));

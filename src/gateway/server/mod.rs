@@ -29,6 +29,7 @@ use rustls::ServerConfig;
 use self::connection::Connection;
 pub(crate) use self::opening::greet;
 use super::packing::thread_packing_time;
+use crate::clear_text::CredentialGuard;
 use crate::config::access::CongestionControl;
 use crate::gateway::counters::{GatewayCounters, ResetCause, ShardCounters};
 use crate::net::access::Tls;
@@ -61,6 +62,8 @@ pub(crate) struct GatewayOptions {
     /// addresses.
     pub nodes: Vec<String>,
     pub node_tls: Option<Tls>,
+    /// Applies to the nodes, to which the gateway passes the credentials of its daemons.
+    pub guard: CredentialGuard,
     /// The time limit from accepting a connection until Iggy has accepted its login.
     pub login_timeout: Duration,
     pub max_connections: u64,

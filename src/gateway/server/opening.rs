@@ -191,6 +191,9 @@ async fn dial(
     let lookup = Attempt::new(&connection.node);
     let found = lookup.resolve(&shard.resolver, node, hello.dial_timeout).await;
     let found = found.map_err(|why| unreachable(node, &why))?;
+    if let Err(refusal) = shard.options().guard.check(&found) {
+        return Err(Failure::Refused(Refusal::NodeTls, refusal.to_string()));
+    }
     let mut failure = unreachable(node, "the name has no address");
     for (index, to) in found.iter().enumerate() {
         let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);

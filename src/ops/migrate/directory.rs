@@ -69,6 +69,8 @@ pub(crate) struct MigrationSettings {
     pub include: Vec<(String, String)>,
     pub exclude: Vec<(String, String)>,
     pub consumers: Vec<String>,
+    /// The code of a risk that both clusters accept.
+    pub accepted_risk: Option<String>,
 }
 
 /// A configuration that may not be saved yet.
@@ -277,6 +279,10 @@ impl MigrationSettings {
                 let cluster = table_at(root, &["clusters", cluster]);
                 cluster.insert("connection_string".into(), literal(string.expose()));
             }
+            if let Some(code) = &self.accepted_risk {
+                let cluster = table_at(root, &["clusters", cluster]);
+                cluster.insert("accept_risks".into(), Value::Array(vec![literal(code)]));
+            }
         }
         let source = table_at(root, &["sources", SOURCE]);
         for (key, list) in [("include", &self.include), ("exclude", &self.exclude)] {
@@ -322,4 +328,27 @@ fn name_the_flags(errors: ConfigErrors) -> CommandError {
         format!("{subject}: {}; expected {}; {}", error.seen, error.expected, error.advice)
     });
     CommandError::Other(Exit::Usage, Vec::from_iter(lines).join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clear_text::CODE;
+
+    #[test]
+    fn a_public_cluster_without_tls_needs_the_flag() {
+        let dir = MigrationDir { path: "/absent/migration".into() };
+        let mut settings = MigrationSettings {
+            from: Some("iggy://u:p@192.0.2.1:8090".into()),
+            to: Some("iggy://u:p@10.0.0.1:8090".into()),
+            ..MigrationSettings::default()
+        };
+        let Err(CommandError::Other(_, refusal)) = dir.configure(&settings) else {
+            panic!("the cluster is not refused");
+        };
+        assert!(refusal.starts_with("--from: "), "{refusal}");
+        assert!(refusal.ends_with(&format!("--accept-risk {CODE}")), "{refusal}");
+        settings.accepted_risk = Some(CODE.to_owned());
+        assert!(dir.configure(&settings).is_ok());
+    }
 }

@@ -4,7 +4,7 @@
 use super::*;
 
 variants! {
-    /// This and the next three are for an MQTT source.
+    /// This and the next four are for an MQTT source.
     BROKER_UNREACHABLE = UPSTREAM_UNREACHABLE,
         "the daemon cannot reach the broker" =>
         "start the broker, or repair the network to it; the daemon retries",
@@ -20,6 +20,11 @@ variants! {
         "the TLS handshake with the broker fails" =>
         "correct the broker's certificate or the files in tls; the daemon retries",
         "correct broker_url, and <reload>";
+    BROKER_NEEDS_TLS = TLS_FAILED,
+        "the password would travel in clear text to an address that is not private" =>
+        "enable TLS on the broker, write broker_url with mqtts://, and <reload>",
+        "accept the risk with `accept_risks = [\"clear_text_credentials\"]` in [sources.<source>] \
+         and <reload>";
     /// [`UNKNOWN_PROTOCOL`] for a server that is understood, but cannot be written to.
     READ_ONLY_SERVER = UNKNOWN_PROTOCOL,
         "a source must write to Iggy 0.8 or older, which Tidegate can only read" =>

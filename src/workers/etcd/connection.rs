@@ -6,10 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use etcdrs::{Client, OperationError};
+use tokio::net::lookup_host;
 use tonic::ConnectError;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::requests;
+use crate::clear_text::CredentialGuard;
 use crate::config::value::show_duration;
 use crate::config::{ClientTls, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::LeaseId;
@@ -39,6 +41,7 @@ pub(super) async fn open(
     url: &str,
     timeout: Duration,
 ) -> Result<Client, String> {
+    within(timeout, refuse_clear_text(&plan.guard, url)).await?;
     let endpoint = endpoint(plan, url)?;
     let anonymous = client(&endpoint, None)?;
     // Streams retry a refused connection without a pause and hide the cause, so a plain request
@@ -65,6 +68,17 @@ pub(super) async fn open(
     };
     within(timeout.max(SLOW_TIMEOUT), log_in).await?;
     Ok(user)
+}
+
+/// Judges the addresses of the endpoint. The client crate takes no resolver, so it looks the name
+/// up again.
+async fn refuse_clear_text(guard: &CredentialGuard, url: &str) -> Result<(), String> {
+    if *guard == CredentialGuard::AnyAddress {
+        return Ok(());
+    }
+    let address = url.trim_start_matches("http://").to_owned();
+    let found = Vec::from_iter(lookup_host(address).await.map_err(|error| error.to_string())?);
+    guard.check(&found).map_err(|refusal| refusal.to_string())
 }
 
 /// It repeats a request only if etcd has refused its token, after a new login.

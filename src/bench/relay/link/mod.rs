@@ -33,9 +33,9 @@ use crate::bench::error::BenchError;
 use crate::bench::figures::rounded;
 use crate::bench::{flags, name_of};
 
-/// The addresses of the two ends, from the range that RFC 2544 reserves for benchmarks.
-const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
-pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+/// The addresses of the two ends. They are private, so that the daemon logs in without TLS.
+const NEAR: Ipv4Addr = Ipv4Addr::new(10, 198, 0, 1);
+pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(10, 198, 0, 2);
 /// The share of a full packet that is not IP and TCP headers.
 const PAYLOAD_SHARE: f64 = 1_448.0 / 1_500.0;
 /// By default the queue holds one round trip of packets, as routers commonly do, and at least this.

@@ -30,7 +30,7 @@ use super::{Brokers, CopierKind, Destination, Overrides, Setting, Shape, Side, U
 use super::{
     MAX_PARTITIONS, RUNS_WORTH, link_allowance, own_link_allowance, too_many_partitions, wait_limit,
 };
-use crate::bench::client::ServerLogin;
+use crate::bench::client::{RiskOption, ServerLogin};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::figures::percentile;
@@ -99,6 +99,8 @@ pub(crate) struct LiveArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up", conflicts_with = "server_version")]
     down: Option<ServerLogin>,
+    #[command(flatten)]
+    risk: RiskOption,
     /// Seconds of traffic per run
     #[arg(long, value_name = "SECONDS", default_value_t = 20,
           value_parser = flags::seconds(1..=600))]
@@ -179,7 +181,8 @@ pub(crate) fn perform(args: &LiveArgs) -> Result<String, BenchError> {
         + own_link_allowance(configured, bytes)
         + Duration::from_secs(args.seconds);
     let waiter = ConditionWaiter::for_bench(limit)?;
-    let real = ClusterPair::choose(configured, args.up.clone().zip(args.down.clone()), &waiter)?;
+    let logins = args.risk.apply_to_both(args.up.as_ref(), args.down.as_ref());
+    let real = ClusterPair::choose(configured, logins, &waiter)?;
     let bench = LiveBench { args, link, real, payloads, waiter };
     progress(args.json, header(&bench.machine()));
     if let Some(clusters) = &bench.real {

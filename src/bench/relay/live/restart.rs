@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::partition::MirroredPartition;
 use super::{LAST_MESSAGES, MAX_PARTITIONS, too_many_partitions};
-use crate::bench::client::ServerLogin;
+use crate::bench::client::{RiskOption, ServerLogin};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, RunCount, Spread, json_report, text_report};
@@ -69,6 +69,8 @@ pub(crate) struct RestartArgs {
     /// A real server to write to, whose clock must agree with this host's
     #[arg(long, value_name = "SERVER", requires = "up", conflicts_with = "server_version")]
     down: Option<ServerLogin>,
+    #[command(flatten)]
+    risk: RiskOption,
     /// Seconds for which the idle traffic is counted; it repeats every 25
     #[arg(long, value_name = "SECONDS", default_value_t = 50,
           value_parser = flags::seconds(1..=600))]
@@ -143,7 +145,8 @@ impl<'a> Standby<'a> {
     ) -> Result<Standby<'a>, BenchError> {
         let payloads = Payloads::events();
         let shape = Shape { size: payloads.mean_size, record: 1, partitions: args.partitions };
-        let real = ClusterPair::choose(None, args.up.clone().zip(args.down.clone()), waiter)?;
+        let logins = args.risk.apply_to_both(args.up.as_ref(), args.down.as_ref());
+        let real = ClusterPair::choose(None, logins, waiter)?;
         let upstream =
             Upstream::open_across(Some(link.clone()), args.brokers, shape, real, Duration::ZERO)?
                 .with_topics(topics)?;

@@ -63,9 +63,10 @@ pub(super) fn perform(
         Some(Err(error)) if wanted != MatrixRows::All => return Err(error),
         trial => trial.and_then(Result::err).map(|error| error.to_string()),
     };
-    for server in args.up.iter().chain(&args.down) {
+    for server in [&args.up, &args.down].into_iter().filter_map(|it| args.risk.apply(it.as_ref())) {
         let address = server.address.clone();
-        BenchClient::connect(server).map_err(|why| BenchError::Server { address, why })?;
+        let login = server.refuse_clear_text().and_then(|()| BenchClient::connect(&server));
+        login.map_err(|why| BenchError::Server { address, why })?;
     }
     let machine = machine(json!({ "record": args.record }));
     complain(&header(&machine));
@@ -126,7 +127,7 @@ fn measure(
     let setting = Setting { shape, ..Setting::usual() };
     let bench = |shards| Bench {
         overrides: Overrides { shards, ..Overrides::default() },
-        real: args.up.clone().zip(args.down.clone()).filter(|_| is_real),
+        real: args.risk.apply_to_both(args.up.as_ref(), args.down.as_ref()).filter(|_| is_real),
         link: link.clone(),
         payloads: payloads.clone(),
         tls: row.network == Network::Tls,

@@ -66,19 +66,25 @@ pub(super) struct FileSettings {
 
 impl Cluster {
     pub fn of_login(key: &str, login: &ServerLogin) -> Result<Cluster, BenchError> {
-        Cluster::of_table(key, &login.config_table(key))
+        Cluster::read(key, &login.config_table(key), true)
             .map_err(|errors| BenchError::Refused(without_positions(&errors)))
     }
 
     /// `table` is the text of `[clusters.<key>]`.
     fn of_table(key: &str, table: &str) -> Result<Cluster, ConfigErrors> {
+        Cluster::read(key, table, false)
+    }
+
+    fn read(key: &str, table: &str, is_from_flags: bool) -> Result<Cluster, ConfigErrors> {
         // A configuration needs a state directory and a source. Neither is used.
         let text = Secret::from(format!(
             "{table}\n[daemon]\nstate_dir = '/unused'\n[sources.unused]\nkind = 'random'\n\
              to = {}\nstream = 's'\ntopic = 't'\n",
             toml::Value::from(key)
         ));
-        let config = Config::parse(text.expose(), "", &SystemSecrets)?;
+        let document = crate::config::Document::new(text.expose(), "", &SystemSecrets, true);
+        let document = if is_from_flags { document.with_risk_flag() } else { document };
+        let config = crate::config::read(&document)?;
         Ok(Cluster { key: key.to_owned(), config: Arc::new(config) })
     }
 

@@ -41,6 +41,9 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
         for (_, error) in &answers.addresses {
             match error {
                 None => usable = true,
+                Some(error @ ConnFailure::ClearText { .. }) => {
+                    findings.push(unusable(&subject, answers, error));
+                }
                 // Unlike an outage, this lasts, and it blocks whatever that node comes to lead.
                 Some(error) if error.is_tls() && answers.is_reached() => {
                     findings.push(Finding {
@@ -102,6 +105,7 @@ fn unusable(subject: &str, answers: &ClusterAnswers, error: &ConnFailure) -> Fin
                 false => "change what is named here, on the server or in the cluster's tls table",
             },
         ),
+        ConnFailure::ClearText { .. } => ("TLS, or a private address", "do what is named here"),
         ConnFailure::UnknownProtocol { .. } => (
             "a server of version 0.9.x or 0.10.x, or 0.8.x without a gateway",
             "run such a server, or a release of Tidegate that speaks the server's protocol",
