@@ -147,7 +147,7 @@ impl ServerLogin {
             table += &format!("tls = {}\n", toml::Value::Table(keys.collect()));
         }
         if let Some(code) = &self.accepted_risk {
-            table += &format!("accept_risks = [{code:?}]\n");
+            table += &format!("accept_risks = [\"{code}\"]\n");
         }
         table
     }

@@ -5,22 +5,39 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgMatches, Args, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, value_parser};
 
 use super::{Exit, report};
+use crate::config::Risk;
 use crate::config::iggy_connectors::{self, Validated};
 
 const FLAG: &str = "iggy-connectors";
+const RISK_FLAG: &str = "accept-risk";
+const RISK_HELP: &str = "Accept this risk in the files of Iggy's connectors runtime; repeatable";
 
 #[derive(Debug, Args)]
 pub(super) struct ConvertArgs {
     /// The file of Iggy's connectors runtime; the default is $IGGY_CONNECTORS_CONFIG_PATH
     #[arg(long = FLAG, value_name = "FILE", num_args = 0..=1)]
     runtime: Option<PathBuf>,
+    #[arg(long = RISK_FLAG, value_name = "CODE", help = RISK_HELP, value_parser = risk_parser(),
+          hide_possible_values = true)]
+    risks: Vec<Risk>,
 }
 
-/// Adds the flag to every command that has `--config`.
+fn risk_parser() -> impl TypedValueParser<Value = Risk> {
+    let codes = PossibleValuesParser::new(Risk::all().map(Risk::code));
+    codes.map(|code: String| Risk::of_code(&code).expect("the parser takes only codes"))
+}
+
+fn risk_flag() -> Arg {
+    let flag = Arg::new(RISK_FLAG).long(RISK_FLAG).value_name("CODE").help(RISK_HELP);
+    flag.value_parser(risk_parser()).hide_possible_values(true).action(ArgAction::Append)
+}
+
+/// Adds the flag and `--accept-risk` to every command that has `--config`.
 pub(super) fn add_flag(program: Command) -> Command {
     change_configured(program, &|command| {
         let help = "In place of --config: the file of Iggy's connectors runtime; without FILE, \
@@ -33,7 +50,9 @@ pub(super) fn add_flag(program: Command) -> Command {
                 let help = config.get_help().map(ToString::to_string).unwrap_or_default();
                 config.required(false).help(format!("{help}; {DEFAULT_CONFIG_HELP}"))
             })
-            .arg(flag.value_parser(value_parser!(PathBuf)).conflicts_with_all(others))
+            .arg(flag.value_parser(value_parser!(PathBuf)).conflicts_with_all(others.clone()))
+            // clap waives a requirement that conflicts with another argument.
+            .arg(risk_flag().requires(FLAG).conflicts_with_all(others))
     })
 }
 
@@ -45,8 +64,9 @@ pub(super) fn parse(program: Command, arguments: &[OsString]) -> Result<ArgMatch
     let has = |name: &str| last.ids().any(|id| id == name);
     let path: &'static Path = if has(FLAG) {
         let file = last.get_one::<PathBuf>(FLAG).cloned().unwrap_or_default();
+        let risks = Vec::from_iter(last.get_many::<Risk>(RISK_FLAG).into_iter().flatten().copied());
         // clap takes only a static default.
-        Box::leak(iggy_connectors::marked(&file).into_boxed_path())
+        Box::leak(iggy_connectors::marked(&file, &risks).into_boxed_path())
     } else if has("config") || has("admin") || !takes_config(&program, &matches) {
         return Ok(matches);
     } else {
@@ -74,10 +94,11 @@ fn change_configured(command: Command, change: &dyn Fn(Command) -> Command) -> C
 /// Prints the translation. It lacks the refused sources, which decide the exit code.
 pub(super) fn convert(args: &ConvertArgs) -> Exit {
     let file = args.runtime.clone().unwrap_or_default();
-    let Validated { config, text, variables } = match iggy_connectors::load(&file, true) {
-        Ok(validated) => validated,
-        Err(errors) => return report::fail_config(false, &errors),
-    };
+    let Validated { config, text, variables } =
+        match iggy_connectors::load(&file, &args.risks, true) {
+            Ok(validated) => validated,
+            Err(errors) => return report::fail_config(false, &errors),
+        };
     report::out("# Translated from the files of Iggy's connectors runtime. state_dir must exist.");
     for name in variables {
         report::out(&format!("# Needs the variable {name:?}."));

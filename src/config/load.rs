@@ -11,7 +11,7 @@ use super::admin::{AdminAccess, read_access};
 use super::describe::{self, ConfigNode};
 use super::direction::{self, Directions};
 use super::error::{ConfigError, ConfigErrors, Position};
-use super::iggy_connectors::{self, unmarked};
+use super::iggy_connectors::{self, risks_in, unmarked};
 use super::plan::Config;
 use super::reader::Document;
 use super::secret::{SecretError, Secrets};
@@ -71,7 +71,8 @@ impl Config {
     ) -> Result<Config, ConfigErrors> {
         if let Some(file) = unmarked(path) {
             let service = Service::of_this_process();
-            return Ok(Config { service, ..iggy_connectors::load(file, credentials)?.config });
+            let translated = iggy_connectors::load(file, &risks_in(path), credentials)?;
+            return Ok(Config { service, ..translated.config });
         }
         Config::from_text(path, read_config(path)?.expose(), credentials, directions)
     }
@@ -104,7 +105,7 @@ impl Config {
 /// The plan of the file at `path`, and its effective configuration with the secrets masked.
 pub(crate) fn read_effective(path: &Path) -> Result<(Config, ConfigNode), ConfigErrors> {
     if let Some(file) = unmarked(path) {
-        return iggy_connectors::read_effective(file);
+        return iggy_connectors::read_effective(file, &risks_in(path));
     }
     let text = read_config(path)?;
     let name = path.display().to_string();

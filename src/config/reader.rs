@@ -36,7 +36,7 @@ pub(crate) struct Document<'d> {
     credentials: bool,
     /// Whether some references may stay unresolved; see [`stand_in`].
     has_stand_ins: bool,
-    /// The text was made from a command line, on which `--accept-risk` accepts a risk.
+    /// A command has made the text, so its flag `--accept-risk` accepts a risk.
     has_risk_flag: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::reader::{Section, words};
+use super::reader::{Section, list, words};
 use crate::clear_text::{self, CredentialGuard};
 
 const KEY: &str = "accept_risks";
@@ -48,6 +48,14 @@ const CODES: &[(&str, Risk)] = &[
 ];
 
 impl Risk {
+    pub fn all() -> impl Iterator<Item = Risk> {
+        CODES.iter().map(|(_, risk)| *risk)
+    }
+
+    pub fn of_code(code: &str) -> Option<Risk> {
+        Risk::all().find(|risk| risk.code() == code)
+    }
+
     pub fn code(self) -> &'static str {
         CODES.iter().find(|(_, risk)| *risk == self).expect("every risk has a code").0
     }
@@ -87,18 +95,17 @@ impl AcceptedRisks {
         let mut risks = self.0.clone();
         risks.insert(risk);
         let codes = Vec::from_iter(risks.into_iter().map(Risk::code));
-        format!("{KEY} = {codes:?}")
+        format!("{KEY} = [{}]", list(&codes))
     }
 
     /// The advice for a risk that the file alone shows: the remedy, and then the accepting line in
     /// the table `source`, or the flag that stands for it.
     pub fn advice(risk: Risk, remedy: &str, source: &Section<'_>) -> String {
         let code = risk.code();
-        format!("{remedy}; or accept the risk with {KEY} = [\"{code}\"] in [{}]", source.path())
         if source.has_risk_flag() {
             return format!("{remedy}; or accept the risk with --accept-risk {code}");
         }
-        format!("{remedy}; or accept the risk with {KEY} = [{code:?}] in [{}]", source.path())
+        format!("{remedy}; or accept the risk with {KEY} = [\"{code}\"] in [{}]", source.path())
     }
 
     /// The guard for a client of the table `owner`, which has accepted these risks.

@@ -20,9 +20,9 @@ use std::fmt::{self, Write as _};
 use super::cluster_names::ClusterNames;
 use super::remedies::{self, SourceRemedies};
 use super::template::AdviceTemplate;
-use crate::config::iggy_connectors::unmarked;
+use crate::config::iggy_connectors::{risk_flags, unmarked};
 use crate::config::service::Service;
-use crate::config::{Config, RoutedPlan};
+use crate::config::{Config, Risk, RoutedPlan};
 
 const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <config>`";
 const RELOAD: &str = "reload with `tidegate reload --config <config>`";
@@ -142,6 +142,8 @@ pub(crate) struct Advisor {
     config: Option<String>,
     /// Whether `config` is a file of Iggy's connectors runtime.
     is_translated: bool,
+    /// The options `--accept-risk` beside `--iggy-connectors`, which another command needs too.
+    risk_flags: String,
     /// Whether the admin interface accepts commands.
     has_admin: bool,
     service: Option<Service>,
@@ -167,6 +169,7 @@ impl Advisor {
         Advisor {
             config: config.file.as_ref().map(|it| unmarked(it).unwrap_or(it).display().to_string()),
             is_translated: config.is_translated(),
+            risk_flags: config.file.as_deref().map(risk_flags).unwrap_or_default(),
             has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
             group: config.coordination.as_ref().map(|plan| plan.group.clone()),
             service: config.service.clone(),
@@ -234,7 +237,8 @@ impl Advisor {
             .with("state-dir", self.state_dir.as_deref().unwrap_or("state_dir"));
         all_names.0.extend(configured.0.iter().cloned());
         let complete = |text: &str| {
-            all_names.fill(&self.translate(self.expand_steps(suited.expand(text), source)))
+            let text = self.name_risk_flag(suited.expand(text));
+            all_names.fill(&self.translate(self.expand_steps(text, source)))
         };
         let offered = remedies.iter().filter(|remedy| suited.is_in(remedy.audience));
         let remedies = offered.map(|it| complete(&it.text)).filter(|it| !it.is_empty()).collect();
@@ -246,10 +250,26 @@ impl Advisor {
         self.advise(template, names).to_string()
     }
 
+    /// Names `--accept-risk` in place of the key, which a connector's file does not have. No reload
+    /// applies a flag, so the step that follows the key goes too.
+    fn name_risk_flag(&self, mut text: String) -> String {
+        if self.is_translated {
+            for risk in Risk::all() {
+                let code = risk.code();
+                let by_flag = format!("accept the risk by running with --accept-risk {code}");
+                let by_key = risk.acceptance();
+                text = text.replace(&by_key.replace("<apply>", "<reload>"), &by_flag);
+                text = text.replace(&by_key, &by_flag);
+            }
+        }
+        text
+    }
+
     /// Names the flag and the tables as a file of Iggy's connectors runtime has them.
     fn translate(&self, mut text: String) -> String {
         if self.is_translated {
-            text = text.replace("--config <config>", "--iggy-connectors <config>");
+            let options = format!("--iggy-connectors <config>{}", self.risk_flags);
+            text = text.replace("--config <config>", &options);
             for table in ["admin", "clusters", "daemon", "sources"] {
                 text = text.replace(&format!(" in [{table}"), &format!(" in [tidegate.{table}"));
             }
@@ -410,6 +430,24 @@ mod tests {
             assert!(!text.contains("tidegate run --config <config>`"), "{name}: {text}");
             assert!(!text.replace("the daemon with `systemctl", "").contains("restart the daemon"));
         }
+    }
+
+    #[test]
+    fn advice_for_a_translation_names_the_flag_that_accepts_a_risk() {
+        use crate::status::reason::NUMERIC_NAME;
+
+        let advisor = Advisor {
+            config: Some("r.toml".into()),
+            is_translated: true,
+            risk_flags: " --accept-risk invalid_text".into(),
+            ..Advisor::default()
+        };
+        let names = AdviceNames::of("shop");
+        let held = advisor.fill(NUMERIC_NAME.advice, &names);
+        assert!(held.contains("--iggy-connectors r.toml --accept-risk invalid_text`"), "{held}");
+        assert!(held.ends_with("--accept-risk numeric_name"), "{held}");
+        let refused = advisor.fill(Risk::RowSecurity.acceptance().as_str(), &names);
+        assert!(refused.ends_with("--accept-risk row_security"), "{refused}");
     }
 
     #[test]

@@ -132,6 +132,22 @@ fn the_api_key_restarts_a_source_and_opens_no_other_command() {
 }
 
 #[test]
+fn check_and_convert_refuse_a_risk_without_the_flag() {
+    let rig = Rig::new();
+    let topic = format!("topic = {:?}", rig.topic.topic);
+    rig.write("connectors/typed.toml", &rig.source("typed", "json").replace(&topic, "topic = '7'"));
+    let said = rig.output("check --offline --iggy-connectors", 2);
+    assert!(said.contains("--accept-risk numeric_name"), "{said}");
+    rig.output("check --offline --iggy-connectors --accept-risk numeric_name", 0);
+    rig.output("config convert", 2);
+    let converted = rig.output("config convert --accept-risk numeric_name", 0);
+    assert!(
+        converted.contains("accept_risks") && converted.contains("numeric_name"),
+        "{converted}"
+    );
+}
+
+#[test]
 fn check_and_convert_fail_for_a_refused_source_and_create_nothing() {
     let rig = Rig::new();
     let said = rig.output("check --offline --iggy-connectors runtime.toml", 2);

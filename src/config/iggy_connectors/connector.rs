@@ -9,7 +9,6 @@ use super::input::{ConnectorInput, TranslationFindings};
 use super::plugins::{self, Payload};
 use super::tree::{KeyPlace, TreeItem, TreeValue};
 use super::{DESTINATION, source_name, transforms};
-use crate::config::Risk;
 use crate::config::reader::words;
 use crate::config::routing::NAMING_KEYS;
 use crate::config::sources::background_refused;
@@ -112,30 +111,12 @@ pub(super) fn read(
     Some(source)
 }
 
-/// Iggy's runtime sends to a topic whatever its durability and its name, so a translated source
-/// must do the same. Its file cannot accept a risk, so it also keeps letters without a payload.
+/// Iggy's runtime sends to a topic whatever its durability, so a translated source must do the
+/// same.
 fn accept_any_topic(table: &mut TreeItem) {
     if table.get("kind").and_then(TreeItem::text) != Some("random") {
         table.set("require_durable", "warn");
     }
-    let mut risks = match table.remove("accept_risks").map(|item| item.value) {
-        Some(TreeValue::List(risks)) => risks,
-        _ => Vec::new(),
-    };
-    risks.push(table.place.item(Risk::NumericName.code()));
-    let admission = table.get("routing").and_then(|routing| routing.get("admission"));
-    if admission.is_some_and(|admission| admission.get("dead_letter").is_some()) {
-        risks.push(table.place.item(Risk::LetterWithoutPayload.code()));
-    }
-    risks.push(table.place.item(Risk::ClearTextCredentials.code()));
-    table.set("accept_risks", TreeValue::List(risks));
-}
-
-/// Iggy's runtime logs in without TLS at any address, so a translated cluster must do the same.
-pub(super) fn accept_clear_text(mut cluster: TreeItem) -> TreeItem {
-    let risks = vec![cluster.place.item(Risk::ClearTextCredentials.code())];
-    cluster.set("accept_risks", TreeValue::List(risks));
-    cluster
 }
 
 /// Takes `send_mode` and `background` where they say how messages are sent.

@@ -15,44 +15,73 @@ use crate::clear_text::CredentialGuard;
 use crate::config::admin::{AdminAccess, read_access};
 use crate::config::describe::{self, ConfigNode};
 use crate::config::reader::{Document, words};
-use crate::config::{Config, ConfigErrors};
+use crate::config::{Config, ConfigErrors, Risk};
 use crate::http_client::{self, Failure};
 use crate::secret::Secret;
 use crate::text_file::{self, TextFileError};
 
 /// Begins the path of a configuration that is a file of Iggy's runtime. The path is passed
-/// through every command, and so tells the two kinds of file apart wherever it is read.
-const MARK: &str = "iggy-connectors:";
+/// through every command, and so tells the two kinds of file apart wherever it is read. It also
+/// carries the risks of `--accept-risk` to every reload, as in `iggy-connectors+code:FILE`.
+const MARK: &str = "iggy-connectors";
 /// The runtime's file if neither the command line nor a variable names one. It may be absent.
 const DEFAULT_FILE: &str = "core/connectors/runtime/config.toml";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The path under which [`Config::load`] reads the runtime's `file`. An empty one is the default.
-pub(crate) fn marked(file: &Path) -> PathBuf {
-    let mut path = std::ffi::OsString::from(MARK);
+pub(crate) fn marked(file: &Path, risks: &[Risk]) -> PathBuf {
+    let mark = risks.iter().fold(MARK.to_owned(), |mark, risk| mark + "+" + risk.code());
+    let mut path = std::ffi::OsString::from(mark + ":");
     path.push(file);
     path.into()
 }
 
 /// The runtime's file, if `path` is [`marked`].
 pub(crate) fn unmarked(path: &Path) -> Option<&Path> {
+    split_mark(path).map(|(_, file)| file)
+}
+
+/// The accepted risks, if `path` is [`marked`].
+pub(crate) fn risks_in(path: &Path) -> Vec<Risk> {
+    let codes = split_mark(path).map_or("", |(codes, _)| codes);
+    codes.split('+').filter_map(Risk::of_code).collect()
+}
+
+/// The options that accept the risks of `path` in another command, each with a leading space.
+pub(crate) fn risk_flags(path: &Path) -> String {
+    let risks = risks_in(path);
+    risks.iter().fold(String::new(), |flags, risk| flags + " --accept-risk " + risk.code())
+}
+
+/// The codes of the risks, each after a `+`, and the runtime's file.
+fn split_mark(path: &Path) -> Option<(&str, &Path)> {
     use std::os::unix::ffi::OsStrExt;
-    let file = path.as_os_str().as_bytes().strip_prefix(MARK.as_bytes())?;
-    Some(Path::new(std::ffi::OsStr::from_bytes(file)))
+    let rest = path.as_os_str().as_bytes().strip_prefix(MARK.as_bytes())?;
+    let colon = rest.iter().position(|byte| *byte == b':')?;
+    let codes = std::str::from_utf8(&rest[..colon]).ok()?;
+    let file = Path::new(std::ffi::OsStr::from_bytes(&rest[colon + 1..]));
+    (codes.is_empty() || codes.starts_with('+')).then_some((codes, file))
 }
 
 /// The configuration of the runtime's `file`, and its text as a file of ours.
-pub(crate) fn load(file: &Path, credentials: bool) -> Result<Validated, ConfigErrors> {
+pub(crate) fn load(
+    file: &Path,
+    risks: &[Risk],
+    credentials: bool,
+) -> Result<Validated, ConfigErrors> {
     let opened = OpenedRuntime::new(file)?;
     let translation = translate(opened.table, &opened.environment, opened.findings)?;
-    let validated = validate::validate(translation, &opened.environment, credentials)?;
-    let config = Config { file: Some(marked(&opened.path)), ..validated.config };
+    let validated = validate::validate(translation, risks, &opened.environment, credentials)?;
+    let config = Config { file: Some(marked(&opened.path, risks)), ..validated.config };
     Ok(Validated { config, ..validated })
 }
 
 /// The effective configuration. It would be incomplete if a source is refused.
-pub(crate) fn read_effective(file: &Path) -> Result<(Config, ConfigNode), ConfigErrors> {
-    let Validated { config, text, .. } = load(file, true)?;
+pub(crate) fn read_effective(
+    file: &Path,
+    risks: &[Risk],
+) -> Result<(Config, ConfigNode), ConfigErrors> {
+    let Validated { config, text, .. } = load(file, risks, true)?;
     config.refusals().map_or(Ok(()), Err)?;
     let environment = OpenedRuntime::new(file)?.environment;
     describe::effective(&Document::new(text.expose(), "translation", &environment, true))

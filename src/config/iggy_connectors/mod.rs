@@ -13,6 +13,7 @@ mod input;
 mod load;
 mod plugins;
 mod provider;
+mod risks;
 mod runtime;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,9 @@ mod transforms;
 mod tree;
 mod validate;
 
-pub(crate) use load::{load, marked, read_admin_access, read_effective, unmarked};
+pub(crate) use load::{
+    load, marked, read_admin_access, read_effective, risk_flags, risks_in, unmarked,
+};
 pub(crate) use validate::Validated;
 
 use self::environment::Environment;
@@ -91,10 +94,7 @@ fn translate(
             let seen = format!("this key and that of {} give the name {name}", other.place.file);
             own.fail(&source.table.place, words(seen, "a name of its own", "change one key"));
         }
-        clusters.put(
-            &upstream_cluster(&name),
-            source.upstream.take().map(connector::accept_clear_text),
-        );
+        clusters.put(&upstream_cluster(&name), source.upstream.take());
         sources.put(&name, source.table);
         sources.put(&name, native);
         findings.warnings.borrow_mut().extend(own.warnings.take());

@@ -109,7 +109,7 @@ fn read_cluster(mut iggy: ConnectorInput<'_>) -> TreeItem {
     cluster.put("tls", input.enabled("enabled", false).map(|_| tls));
     input.finish();
     iggy.finish();
-    super::connector::accept_clear_text(cluster)
+    cluster
 }
 
 /// `file:PATH` stands for the content of a file, and `~` in it for the home directory.

@@ -13,7 +13,7 @@ use proptest::test_runner::RngSeed;
 
 use super::environment::FileAccess;
 use super::*;
-use crate::config::{Config, Credentials, Edit, FieldTransform, FieldValue, Transform};
+use crate::config::{Config, Credentials, Edit, FieldTransform, FieldValue, Risk, Transform};
 use crate::http_client::Failure;
 use crate::secret::Secret;
 
@@ -26,6 +26,8 @@ struct Setup {
     runtime: String,
     files: BTreeMap<PathBuf, String>,
     variables: Vec<(String, String)>,
+    /// Those of `--accept-risk`.
+    risks: Vec<Risk>,
     /// The provider's next replies, and the requests and pauses so far.
     replies: RefCell<VecDeque<Result<Vec<u8>, Failure>>>,
     calls: RefCell<Vec<String>>,
@@ -87,7 +89,12 @@ impl Setup {
         let environment = Environment::new(self, "/w/d".into(), self.variables.clone(), &findings);
         let connectors = if self.runtime.contains("[connectors]") { "" } else { RUNTIME };
         let file = TreeItem::parse(&format!("{}\n{connectors}", self.runtime), "config.toml")?;
-        validate::validate(translate(file, &environment, findings)?, &environment, true)
+        validate::validate(
+            translate(file, &environment, findings)?,
+            &self.risks,
+            &environment,
+            true,
+        )
     }
 
     fn config(&self) -> Config {
@@ -451,8 +458,6 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
         &postgres("mode = \"polling\"\ntables = [\"a\"]"),
         "kind = \"postgres_poll\"\npoll_interval = \"10s\"\nbatch_size = 1000\n\
          follow_search_path = true\n\
-         accept_risks = ['row_security', 'nullable_tracking_column', \
-         'unordered_tracking_column', 'numeric_name', 'clear_text_credentials']\n\
          envelope = \"iggy\"\nimport_state = \"/w/d/local_state/source_x.state\"",
     );
     assert_source(
@@ -599,6 +604,36 @@ fn a_mirror_with_a_route_is_a_routed_mirror() {
     let config = with(&plugin("iggy", keys)).config();
     let source = config.routed.iter().find(|it| it.mirror().is_some()).expect("a routed mirror");
     assert_eq!(source.delivery.literals(), [crate::batch::TopicName::new("s", "w")]);
+}
+
+#[test]
+fn a_risk_is_refused_until_the_flag_accepts_it() {
+    let setup = with(&connector("x", RANDOM, "").replace("\"t\"", "\"7\""));
+    let refusal = setup.config().refusals().unwrap().to_string();
+    assert!(refusal.ends_with("--accept-risk numeric_name"), "{refusal}");
+    let setup = Setup { risks: vec![Risk::NumericName], ..setup };
+    assert_source(&setup, "accept_risks = ['numeric_name']");
+    let setup = setup.runtime("[tidegate.sources.x]\naccept_risks = ['invalid_text']");
+    assert_source(&setup, "accept_risks = ['invalid_text', 'numeric_name']");
+}
+
+#[test]
+fn the_flag_accepts_clear_text_for_every_cluster() {
+    let mirror = "connection_string = 'iggy://u:p@192.0.2.2:1'\nupstream_stream = 'a'\n\
+                  upstream_topic = 'b'";
+    let setup = with(&plugin("iggy", mirror)).runtime("[iggy]\naddress = '192.0.2.1:8090'");
+    assert!(setup.errors().contains("--accept-risk clear_text_credentials"));
+    assert_source(&Setup { risks: vec![Risk::ClearTextCredentials], ..setup }, "kind = 'iggy'");
+}
+
+#[test]
+fn a_marked_path_keeps_its_file_and_its_risks() {
+    let file = Path::new("/a+b:c.toml");
+    for risks in [vec![], vec![Risk::NumericName, Risk::RowSecurity]] {
+        let path = marked(file, &risks);
+        assert_eq!((unmarked(&path), risks_in(&path)), (Some(file), risks));
+    }
+    assert_eq!(unmarked(Path::new("iggy-connectors/a:b.toml")), None);
 }
 
 #[test]

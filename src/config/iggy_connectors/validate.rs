@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::tree::{TreeItem, TreeValue};
 use super::{RefusedSource, Translation, upstream_cluster};
 use crate::config::reader::{Document, words};
-use crate::config::{Config, ConfigError, ConfigErrors, IggyConnector, Secrets};
+use crate::config::{Config, ConfigError, ConfigErrors, IggyConnector, Risk, Secrets};
 use crate::secret::Secret;
 
 /// A translation that the reader accepts.
@@ -19,12 +19,15 @@ pub(crate) struct Validated {
     pub variables: Vec<String>,
 }
 
+/// `risks` are those that the command line accepts.
 pub(super) fn validate(
     translation: Translation,
+    risks: &[Risk],
     secrets: &dyn Secrets,
     credentials: bool,
 ) -> Result<Validated, ConfigErrors> {
     let Translation { mut root, mut refused, mut warnings, origin } = translation;
+    super::risks::accept(&mut root, risks);
     // Every round but the last removes a source.
     loop {
         for RefusedSource { key, identity, .. } in &mut refused {
@@ -46,7 +49,7 @@ pub(super) fn validate(
         }
         let text = Secret::from(root.node().toml());
         let document = Document::new(text.expose(), "translation", secrets, credentials);
-        let errors = match crate::config::read(&document) {
+        let errors = match crate::config::read(&document.with_risk_flag()) {
             Ok(config) => {
                 warnings.extend(relocate(&root, &config.warnings));
                 let config = Config { warnings, refused, ..config };

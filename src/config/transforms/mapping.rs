@@ -182,7 +182,8 @@ impl DeliveryPlan {
             return Err(format!(
                 "the mapping names {to}, which Iggy's clients take for a numeric id, so a consumer \
                  can get the messages of another topic; give the name a prefix, or accept the \
-                 risk with accept_risks = [\"numeric_name\"] in the source"
+                 risk with accept_risks = [\"numeric_name\"] in the source, or with --accept-risk \
+                 numeric_name beside --iggy-connectors"
             ));
         }
         let named = plan.literals().len();

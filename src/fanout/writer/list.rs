@@ -256,7 +256,7 @@ fn why_no_letter_is_written(why: UnreadablePayload) -> String {
     format!(
         "unreadable: a request is refused, because {transform} cannot read its payload, and a \
          dead letter may not store a payload that can have hidden fields; correct the sender or \
-         the transforms; or accept the loss of such payloads with accept_risks = [{code:?}] in \
+         the transforms; or accept the loss of such payloads with accept_risks = [\"{code}\"] in \
          the source"
     )
 }

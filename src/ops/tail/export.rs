@@ -4,7 +4,7 @@ use twox_hash::XxHash32;
 
 use crate::batch::TopicName;
 use crate::config::Config;
-use crate::config::iggy_connectors::unmarked;
+use crate::config::iggy_connectors::{risk_flags, unmarked};
 use crate::status::advice::shell_word;
 
 /// The most characters of a topic's name that become part of a file's name.
@@ -23,7 +23,7 @@ impl ExportCommand {
         let config_option = config.file.as_deref().map(|file| {
             let flag = if config.is_translated() { "--iggy-connectors" } else { "--config" };
             let path = unmarked(file).unwrap_or(file).display().to_string();
-            format!(" {flag} {}", shell_word(&path))
+            format!(" {flag} {}{}", shell_word(&path), risk_flags(file))
         });
         ExportCommand {
             cluster: cluster.to_owned(),

@@ -2,7 +2,6 @@
 //! `postgres_poll` or a `postgres_cdc` source.
 
 use super::{ConnectorInput, Payload, TranslatedSource, put_retries};
-use crate::config::Risk;
 use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
 use crate::config::sources::postgres_cdc::is_bare;
@@ -25,9 +24,6 @@ const CAPTURE_KEYS: &[&str] = &["replication_slot", "cdc_backend", "capture_oper
 /// One connection is used and retried without end, and Iggy itself ignores the last two.
 const UNUSED_KEYS: &[&str] =
     &["max_connections", "max_retries", "enable_wal_cdc", "publication_name"];
-/// Iggy's source polls such tables, and its file has no key by which to accept a risk.
-const POLLING_RISKS: [Risk; 3] =
-    [Risk::RowSecurity, Risk::NullableTrackingColumn, Risk::UnorderedTrackingColumn];
 
 pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let mode = config.require("mode", ConnectorInput::text);
@@ -60,9 +56,6 @@ fn capture(config: &mut ConnectorInput<'_>, table: &mut TreeItem) -> Payload {
     }
     table.put("slot", config.text_or("replication_slot", "iggy_slot"));
     table.set("decoder", "test_decoding");
-    // A connector's file has no place for the line that accepts a risk.
-    let risks = vec![config.place().item(Risk::InvalidText.code())];
-    table.set("accept_risks", TreeValue::List(risks));
     set_envelope(table);
     let operations = ["INSERT", "UPDATE", "DELETE"].map(|it| config.place().item(it));
     let operations = TreeValue::List(operations.into());
@@ -85,8 +78,6 @@ fn in_any_schema(tables: &[TreeItem]) -> Vec<TreeItem> {
 
 fn polling(config: &mut ConnectorInput<'_>, table: &mut TreeItem) -> Payload {
     table.set("follow_search_path", true);
-    let risks = POLLING_RISKS.map(|risk| config.place().item(risk.code()));
-    table.set("accept_risks", TreeValue::List(risks.into()));
     table.put("poll_interval", config.interval("poll_interval", "10s", "10s"));
     table.put("batch_size", config.typed_or("batch_size", 1000_u64));
     table.put("tracking_column", config.text_or("tracking_column", "id"));
