@@ -32,6 +32,7 @@ const CONFIG: &str = r#"
     [sources.bench.routing]
     stream_column = "tenant"
     topic_column = "event_type"
+    on_row_moved = "update_only"
     default_stream = "acme"
     default_topic = "orders"
     [sources.bench.routing.admission]

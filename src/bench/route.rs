@@ -206,6 +206,7 @@ fn plan(destinations: u32) -> Result<RoutedPlan, BenchError> {
          connection = \"postgresql://bench@127.0.0.1:1/bench?sslmode=disable\"\n\
          slot = \"bench\"\npublication = \"bench\"\ntables = [\"public.events\"]\n\n\
          [sources.bench.routing]\ntopic_column = \"event_type\"\nstream_column = \"tenant\"\n\
+         on_row_moved = 'update_only'\n\
          default_stream = \"{stream}\"\ndefault_topic = \"{}\"\n\n\
          [sources.bench.routing.admission]\nmode = \"allowlist\"\nmax_destinations = 4096\n\
          allowlist = [ {} ]\n",

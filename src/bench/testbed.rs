@@ -209,6 +209,7 @@ fn config(
          password = \"{password}\"\n\
          tables = [\"public.events\"]\nenvelope = \"record\"\n\n\
          [sources.bench.routing]\ntopic_column = \"event_type\"\nstream_column = \"tenant\"\n\
+         on_row_moved = 'update_only'\n\
          default_stream = \"{stream}\"\ndefault_topic = \"{topic}\"\n\n\
          [sources.bench.routing.admission]\nmode = \"allowlist\"\nallowlist = [ {} ]\n",
         entries.join(", "),

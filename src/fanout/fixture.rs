@@ -31,7 +31,8 @@ pub(super) fn source(lines: &str) -> RoutedPlan {
 
 /// Columns `topic` and `stream` with defaults, to which further lines of `[routing]` can be added.
 pub(super) const ROUTING: &str = "[sources.shop.routing]\ntopic_column = \"topic\"\n\
-    stream_column = \"stream\"\ndefault_topic = \"unknown\"\ndefault_stream = \"default\"\n";
+    stream_column = \"stream\"\ndefault_topic = \"unknown\"\ndefault_stream = \"default\"\n\
+    on_truncate = \"one_partition\"\n";
 
 pub(super) fn plan(lines: &str) -> Arc<DeliveryPlan> {
     source(lines).delivery

@@ -370,6 +370,7 @@ fn routing_columns_that_no_table_or_no_delete_has_are_a_warning() {
     let routed = |column: &str| {
         format!(
             "tables = [\"public.orders\", \"public.plain\"]\n[sources.shop.routing]\n\
+             on_row_moved = 'update_only'\n\
              topic_column = \"{column}\"\ndefault_topic = \"unknown\"\ndefault_stream = \"shop\""
         )
     };

@@ -269,6 +269,14 @@ fn add_routing(
             }
         }
     }
+    // Iggy's capture needs no replica identity with the routing columns, so neither may this one.
+    let is_capture = source.table.get("kind").and_then(TreeItem::text) == Some("postgres_cdc");
+    if is_capture && (routing.is_some() || all.iter().any(|(name, _)| name == "route")) {
+        let routing = routing.get_or_insert_with(|| source.table.place.child("routing").table());
+        if routing.get("on_row_moved").is_none() {
+            routing.set("on_row_moved", "update_only");
+        }
+    }
     source.table.put("routing", routing);
     if !all.is_empty() {
         let place = KeyPlace { key: "transforms".to_owned(), ..all[0].1.place.clone() };

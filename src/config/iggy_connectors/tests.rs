@@ -476,7 +476,8 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
     let routed = "mode = \"cdc\"\ntables = [\"a\"]\nrouting.topic_column = \"type\"";
     assert_source(
         &postgres(routed),
-        "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\" }",
+        "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\", \
+         on_row_moved = \"update_only\" }",
     );
     assert_source(
         &postgres("mode = \"cdc\"\ntables = [\"s.a\", \"a\", \"s.b\"]"),

@@ -3,6 +3,7 @@
 //! row, or that remove the row's key from it.
 
 use crate::config::reader::{Section, words};
+use crate::config::rules::lint::separates_changes;
 use crate::config::rules::read::rule_tables;
 use crate::config::{
     AvroType, DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, OnRowMoved, Operations,
@@ -62,8 +63,11 @@ pub(in crate::config) fn read(
     operations: Operations,
 ) -> ChangeOptions {
     let routing = section.table_or_empty("routing");
-    routing.record_default("on_truncate", "one_partition");
     let choices = [("one_partition", false), ("every_partition", true)];
+    // A TRUNCATE has no `payload_column`, and so no message to copy.
+    let sends_truncates = operations.truncate && !matches!(envelope, EnvelopePlan::Column { .. });
+    let (word, usual) = choices[usize::from(sends_truncates)];
+    routing.record_default("on_truncate", word);
     let has_row_headers = section.boolean_or("row_headers", false);
     let has_rows = section.has("tables");
     let has_key = plan.has_partition_key();
@@ -73,7 +77,7 @@ pub(in crate::config) fn read(
     }
     ChangeOptions {
         has_row_headers,
-        truncates_every_partition: routing.choice("on_truncate", &choices).unwrap_or(false),
+        truncates_every_partition: routing.choice("on_truncate", &choices).unwrap_or(usual),
         lacks_partition_key: has_rows && (operations.update || operations.delete) && !has_key,
         route_columns: match deletes {
             true => check_route(section, plan, envelope, has_row_headers),
@@ -85,6 +89,25 @@ pub(in crate::config) fn read(
 /// The fields of a record that hold the new row and the old row.
 fn row_fields(dialect: Dialect) -> [&'static str; 2] {
     if dialect == Dialect::Debezium { ["after", "before"] } else { ["data", "old_data"] }
+}
+
+/// Whether the rules or the `route` transform read something that differs between the changes of
+/// one row, such as the operation. A row then has no place of its own that it could leave.
+pub(super) fn tells_changes_apart(plan: &DeliveryPlan, envelope: &EnvelopePlan) -> bool {
+    let [_, old_row] = row_fields(plan.dialect);
+    let differs = |selector: &Selector| match selector {
+        Selector::Header(name) => PARTS_OF_A_CHANGE.contains(&name.as_str()),
+        // The fields of a flat payload are the columns of the row.
+        Selector::Field(_) if *envelope == EnvelopePlan::Flat => false,
+        Selector::Field(path) => path
+            .first()
+            .is_some_and(|name| name == old_row || PARTS_OF_A_CHANGE.contains(&name.as_str())),
+    };
+    let rules = plan.rules.written();
+    let values = rules.iter().flat_map(|rule| rule.values());
+    let mut of_rules = values.filter_map(|value| value.name.selector());
+    let mut of_transforms = plan.transforms.iter().flat_map(Transform::selectors).flatten();
+    rules.iter().any(separates_changes) || of_rules.any(differs) || of_transforms.any(differs)
 }
 
 /// Checks that the rules and the `route` transform can send a DELETE after its row. Returns the

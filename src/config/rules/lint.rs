@@ -95,7 +95,7 @@ fn holds_truncates(plan: &RoutedPlan) -> bool {
 
 /// Whether the INSERT, UPDATE and DELETE of one row, or its copy in a snapshot, can fare
 /// differently under this rule.
-fn separates_changes(rule: &Rule) -> bool {
+pub(in crate::config) fn separates_changes(rule: &Rule) -> bool {
     let is_op = |value: &RuleValue| *value.name == RoutingValue::Op;
     let separates = |condition: &Condition| {
         let passing = OPERATIONS[..4].iter().filter(|op| condition.holds_for(op)).count();

@@ -150,7 +150,8 @@ fn a_filter_by_admission_gets_no_warning() {
 
 #[test]
 fn a_comparison_in_quotes_and_a_truncate_without_a_topic_get_warnings() {
-    let rule = "default_stream = 's'\n[[rules]]\nwhen.'column.n' = '>= 5'\ntopic = '{column.kind}'";
+    let rule = "on_truncate = 'one_partition'\n\
+                default_stream = 's'\n[[rules]]\nwhen.'column.n' = '>= 5'\ntopic = '{column.kind}'";
     let seen = |text: String| Vec::from_iter(parse(&text).warnings.into_iter().map(|it| it.seen));
     let all = seen(text_of(CAPTURE, rule)).join("\n");
     assert!(all.contains("matches only that text") && all.contains("a TRUNCATE has no"), "{all}");

@@ -44,8 +44,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     delivery.template = template::read(section, tables.as_ref()?);
     delivery.update_rules();
     prefixes::route(section, &mut delivery, &message_prefixes);
+    moves::complete(section, &mut delivery, envelope.as_ref()?, operations?);
     delivery.changes = changes::read(section, &delivery, envelope.as_ref()?, operations?);
-    moves::check_operations(section, &delivery, operations?);
     let tables = resolve_any_schema(section, tables?, decoder, &delivery.columns);
     let (slot, publication) = names?;
     let mut postgres = postgres?;

@@ -219,12 +219,10 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     assert_eq!(warned(&format!("row_headers = true\n{unwrap}")), "");
     let route = |path: &str| format!("{}{MAPPING}", ROUTE.replace("a.b", path));
     assert!(warned(&format!("{CAPTURE}{}", route("kind"))).contains("no key \"kind\""));
-    assert!(
-        warned(&format!("{CAPTURE}{}", route("data.kind"))).contains("DELETE has no data.kind")
-    );
+    let unfollowed = format!("{CAPTURE}routing.on_row_moved = 'update_only'\n");
+    assert!(warned(&(unfollowed + &route("data.kind"))).contains("DELETE has no data.kind"));
     assert!(warned(&format!("{CAPTURE}{}", route("old_data.a"))).contains("INSERT has no"));
-    let follow = "routing.on_row_moved = 'delete_old'\n";
-    assert_eq!(warned(&format!("{CAPTURE}{follow}{}", route("data.kind"))), "");
+    assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
     let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");
     assert_eq!(warned(&paths("'data.ssn'")), "");
     assert_eq!(warned(&paths("'data.ssn', 'old_data.ssn'")), "");

@@ -1,8 +1,8 @@
-//! Warns if a capture writes to several partitions in a way that loses the order of a row's
-//! messages: without a partition key, or with a TRUNCATE that reaches only one partition. Also
-//! warns if a snapshot runs without UPDATE, because it can then miss a row.
+//! Warns if a capture writes to several partitions without a partition key, which loses the order
+//! of a row's messages. Also warns if a snapshot runs without UPDATE, because it can then miss a
+//! row.
 
-use crate::config::{EnvelopePlan, RoutedPlan};
+use crate::config::RoutedPlan;
 use crate::ingest::postgres_cdc::snapshot::catalog::missed_moves;
 use crate::ops::finding::{Class, Finding};
 
@@ -31,19 +31,13 @@ fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Findi
     let plan = &source.delivery;
     let capture = source.capture().filter(|_| partitions > 1)?;
     let has_key = plan.has_partition_key();
-    let sends_truncate =
-        capture.operations.truncate && !matches!(capture.envelope, EnvelopePlan::Column { .. });
-    let mut advice = plan.partition_key_advice();
-    let (code, problem) = if !has_key && source.capture()?.has_initial_snapshot {
+    let advice = plan.partition_key_advice();
+    let (code, problem) = if !has_key && capture.has_initial_snapshot {
         let problem = "rows have no partition key, so a consumer may read a snapshot row after a \
                        newer change of its key";
         ("snapshot_unordered", problem)
     } else if plan.changes.lacks_partition_key {
         ("unordered", "rows have no partition key, so a row's changes may be read out of order")
-    } else if has_key && sends_truncate && !plan.changes.truncates_every_partition {
-        let key = &plan.key;
-        advice = format!("set `on_truncate = \"every_partition\"` in [sources.{key}.routing]");
-        ("truncate_order", "a TRUNCATE reaches only one, so consumers of the others keep its rows")
     } else {
         return None;
     };

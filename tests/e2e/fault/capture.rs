@@ -23,6 +23,7 @@ pub const HOT: u64 = 40;
 const BY_GROUP: &str = "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic = \"events\"\n\
     max_batch_bytes = \"64KiB\"\nmax_in_flight_batches = 8\n\
     [sources.shop.routing]\npartition_key_column = \"grp\"\n\
+    on_row_moved = 'update_only'\n\
     [sources.shop.routing.topic_defaults]\npartitions_count = 3\n";
 
 /// The same rows once more: by their keys, and in pieces before they are committed.

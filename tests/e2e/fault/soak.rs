@@ -161,6 +161,7 @@ impl World {
              connection = \"postgresql://postgres@{}/postgres\"\ntables = [\"public.events\"]\n\
              stream = \"$name\"\ntopic = \"rows\"\nmax_batch_bytes = \"64KiB\"\n\
              [sources.$name.routing]\npartition_key_column = \"grp\"\n\
+             on_row_moved = 'update_only'\n\
              [sources.$name.routing.topic_defaults]\npartitions_count = {PARTITIONS}\n",
             cluster("up", &ways[0]),
             cluster("down", &ways[1]),

@@ -13,6 +13,7 @@ const PLAIN: &str = "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic =
 fn source(key: &str, admission: &str) -> String {
     format!(
         "tables = [\"public.events\"]\n[sources.{key}.routing]\ntopic_column = \"kind\"\n\
+         on_row_moved = 'update_only'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.{key}.routing.admission]\n{admission}\n"
     )

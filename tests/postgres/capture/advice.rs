@@ -12,6 +12,7 @@ use crate::support::{Advice, Daemon, Port, Postgres, Stop, eventually, when};
 
 pub(super) const ROUTED: &str = "tables = [\"public.orders\"]\n[sources.shop.routing]\n\
                                  topic_column = \"note\"\ndefault_topic = \"orders\"\n\
+                                 on_row_moved = 'update_only'\n\
                                  default_stream = \"$stream\"\n";
 
 impl Stage {

@@ -320,6 +320,7 @@ fn one_destination_at_a_time_keeps_the_order_across_destinations() {
     let mut stage = Stage::new(
         "create table orders (id bigint primary key, kind text)",
         "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+         on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.shop.routing.admission]\nmax_concurrent_destinations = 1\n",
     );
@@ -364,6 +365,7 @@ fn named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_o
     let mut stage = Stage::new(
         "create table orders (id bigint primary key, kind text)",
         "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+         on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.shop.routing.topic_defaults]\npartitions_count = 3\n\
          [sources.shop.routing.admission]\nmode = \"allowlist\"\n\
@@ -491,6 +493,7 @@ fn no_more_batches_are_out_than_may_be() {
     let mut stage = Stage::new(
         ORDERS,
         "tables = [\"public.orders\"]\nmax_in_flight_batches = 2\n[sources.shop.routing]\n\
+         on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          topic_column = \"note\"\ndefault_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
     );
     let Some(control) = stage.switches("no_more_batches_are_out_than_may_be") else { return };

@@ -115,6 +115,7 @@ fn route_explain_shows_the_event_without_its_stripped_and_excluded_columns() {
         "create table t (id int primary key, kind text, secret text)",
         "exclude_columns = { t = [\"secret\"] }\n\
          [sources.shop.routing]\ntopic_column = \"kind\"\nstrip_routing_columns = true\n\
+         on_row_moved = 'update_only'\n\
          default_stream = \"$stream\"\ndefault_topic = \"other\"",
     );
     let mut sent = events(&stage, "insert into t values (1, 'all', 'x')").remove(0).payload;

@@ -144,7 +144,9 @@ fn a_new_table_with_a_full_identity_has_its_primary_key_at_once() {
 #[test]
 fn check_and_the_log_say_what_a_consumer_would_miss() {
     let sql = "create table t (id int primary key, kind text)";
-    let stage = Stage::new(sql, &format!("tables = ['t']\n{}", by_field("data.")));
+    let routed = format!("tables = ['t']\n{}", by_field("data."));
+    assert!(Stage::new(sql, &routed).checked("row_move_identity").0.is_some());
+    let stage = Stage::new(sql, &format!("{routed}routing.on_row_moved = 'update_only'"));
     assert!(stage.checked("routing_identity").0.is_some());
     // Release 0.4.0 runs with this configuration, and ignores the key when a row moves.
     let released = "tables = ['t']\nstream = '$stream'\ntopic = 'a'\n\

@@ -28,6 +28,7 @@ partition_by = "identity"
 topic_defaults.partitions_count = 4
 "#;
 const DELETE_OLD: &str = "on_row_moved = \"delete_old\"\n";
+const UPDATE_ONLY: &str = "on_row_moved = \"update_only\"\n";
 const KINDS: &str = "create table t (id int primary key, kind text, note text); \
                      create table fixed (like t including all)";
 
@@ -54,8 +55,8 @@ fn check(stage: &Stage, more: &[&str]) -> (i32, String) {
 
 #[test]
 fn consumers_of_each_partition_end_with_the_rows_of_the_table() {
-    let mut stage = Stage::new(KINDS, &BY_IDENTITY.replace("$key", "shop"));
-    add(&mut stage, "moves", &format!("{BY_IDENTITY}{DELETE_OLD}"));
+    let mut stage = Stage::new(KINDS, &(BY_IDENTITY.replace("$key", "shop") + UPDATE_ONLY));
+    add(&mut stage, "moves", BY_IDENTITY);
     add(&mut stage, "lines", &format!("decoder = \"test_decoding\"{BY_IDENTITY}{DELETE_OLD}"));
     let no_delete = "capture_operations = [\"INSERT\", \"UPDATE\"]";
     add(&mut stage, "keeps", &format!("{no_delete}{BY_IDENTITY}{DELETE_OLD}"));
@@ -86,7 +87,7 @@ fn consumers_of_each_partition_end_with_the_rows_of_the_table() {
     }
     let mut moves = stage.got_of("moves", "t");
     moves.retain(|got| !got.headers.contains_key("tidegate_moved"));
-    assert_eq!(moves, usual, "the other messages are as without the option");
+    assert_eq!(moves, usual, "the other messages are as with update_only");
     daemon.stop();
 }
 
@@ -199,10 +200,8 @@ fn the_advice_for_a_column_list_keeps_null_routing_values_and_long_payloads_writ
 }
 
 #[test]
-fn check_points_to_the_option_and_refuses_it_where_it_cannot_work() {
+fn check_refuses_the_option_where_it_cannot_work() {
     let mut stage = Stage::new(KINDS, &BY_IDENTITY.replace("$key", "shop"));
-    let (code, said) = check(&stage, &[]);
-    assert!(code == 0 && said.contains("row_moves") && said.contains("delete_old"), "{said}");
     stage.source.push_str(DELETE_OLD);
     let (code, said) = check(&stage, &[]);
     assert!(code == 0 && !said.contains("row_move"), "{said}");

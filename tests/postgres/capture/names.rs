@@ -49,6 +49,7 @@ const STRIPPING: &str = r#"
 tables = ["events", "orders"]
 [sources.$key.routing]
 topic_column = "kind"
+on_row_moved = "update_only"
 stream_column = "tenant"
 default_topic = "other"
 default_stream = "$stream"
@@ -138,6 +139,7 @@ fn every_type_gives_the_expected_name_and_keeps_the_partition_of_its_text() {
     let keys = format!(
         "tables = {:?}\naccept_risks = [\"numeric_name\"]\n\
          [sources.$key.routing]\ntopic_column = \"v\"\n\
+         on_row_moved = 'update_only'\n\
          partition_key_column = \"v\"\ndefault_topic = \"other\"\ndefault_stream = \"$stream\"\n\
          topic_defaults.partitions_count = 5",
         each(|n, _, _| format!("t{n}"))
@@ -237,6 +239,7 @@ fn a_refused_row_is_named_by_table_position_and_value() {
         let dead = "admission.dead_letter = { stream = \"$stream\", topic = \"dead\" }";
         let keys = format!(
             "tables = [\"events\"]\n[sources.{policy}.routing]\ntopic_column = \"kind\"\n\
+             on_row_moved = 'update_only'\n\
              default_topic = \"other\"\ndefault_stream = \"$stream\"\n\
              strip_routing_columns = true\n\
              partition_key_column = \"part\"\npartition_key_encoding = \"partition_id\"\n\

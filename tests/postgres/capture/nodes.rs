@@ -11,6 +11,7 @@ const BY_KIND: &str = r#"
 tables = ["public.events"]
 [sources.shop.routing]
 topic_column = "kind"
+on_row_moved = "update_only"
 default_topic = "unknown"
 default_stream = "$stream"
 partition_by = "identity"

@@ -179,6 +179,7 @@ fn a_pause_lets_what_is_out_end_and_a_resume_repeats_nothing() {
 /// By `kind`; `bad` is refused and kept.
 const STUCK: &str = "tables = [\"public.orders\"]\n[sources.shop.routing]\n\
                      topic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
+                     on_row_moved = 'update_only'\n\
                      default_stream = \"$stream\"\n[sources.shop.routing.admission]\n\
                      mode = \"denylist\"\ndenylist = [{ stream = \"*\", topic = \"bad\" }]\n";
 

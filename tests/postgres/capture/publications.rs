@@ -196,11 +196,13 @@ fn an_outbox_that_follows_the_advice_publishes_each_event_once() {
 }
 
 #[test]
-fn an_outbox_is_not_pointed_to_delete_old_and_is_warned_if_it_has_it() {
+fn an_outbox_does_not_default_to_delete_old_and_is_warned_if_it_has_it() {
     let source = format!("payload_column = \"body\"\npayload_format = \"text\"\n{ROUTED}");
     let sql = format!("{ORDERS}; alter table orders add body text, replica identity full");
-    assert_eq!(Stage::new(&sql, &source).checked("row_moves").0, None);
-    let stage = Stage::new(&sql, &format!("{source}\non_row_moved = \"delete_old\""));
+    let usual = Stage::new(&sql, &source.replace("on_row_moved = 'update_only'", ""));
+    let finding = usual.checked("payload_repeated").0.expect("a warning");
+    assert!(!finding.to_string().contains("update_only"), "{finding}");
+    let stage = Stage::new(&sql, &source.replace("update_only", "delete_old"));
     let finding = stage.checked("payload_repeated").0.expect("a warning");
     assert!(finding.to_string().contains("update_only"), "{finding}");
 }

@@ -224,7 +224,8 @@ fn status_names_a_table_that_was_excluded_for_a_time() {
 #[test]
 fn check_warns_of_a_topic_that_gets_the_same_table_from_two_captures() {
     let stage = Stage::new(&tables(&["t"]), SOURCE);
-    let chosen = "routing = { default_stream = '$', default_topic = 'other', topic_column = 'n' }";
+    let chosen = "routing = { default_stream = '$', default_topic = 'other', topic_column = 'n', \
+                  on_row_moved = 'update_only' }";
     let destinations =
         [("stream = '$'\ntopic = 't'", true), ("stream = '$'\ntopic = 'u'", false), (chosen, true)];
     for (topic, is_shared) in destinations {

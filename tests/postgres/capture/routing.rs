@@ -94,6 +94,7 @@ const BY_KIND: &str = r#"
 tables = ["public.events", "public.plain"]
 [sources.shop.routing]
 topic_column = "kind"
+on_row_moved = "update_only"
 default_topic = "unknown"
 default_stream = "$stream"
 "#;
@@ -207,6 +208,7 @@ fn three_kinds_of_event_go_to_three_topics_without_their_routing_columns() {
 tables = ["public.events", "public.plain"]
 [sources.shop.routing]
 topic_column = "kind"
+on_row_moved = "update_only"
 stream_column = "tenant"
 default_topic = "events.unknown"
 default_stream = "$stream"
@@ -259,6 +261,7 @@ fn by_kind(more: &str) -> String {
         "tables = [\"public.events\"]\ncapture_operations = [\"INSERT\"]\n\
          accept_risks = [\"numeric_name\"]\n\
          [sources.$key.routing]\ntopic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
+         on_row_moved = 'update_only'\n\
          default_stream = \"$stream\"\n{more}"
     )
 }
@@ -372,6 +375,7 @@ fn keyed(key: &str, routing: &str) -> String {
     format!(
         "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic = \"keyed\"\n\
          [sources.{key}.routing]\n{routing}\n\
+         on_row_moved = 'update_only'\n\
          [sources.{key}.routing.topic_defaults]\npartitions_count = 4\n"
     )
 }

@@ -6,6 +6,7 @@ use crate::support::stage::{Stage, limit};
 use crate::support::{Daemon, eventually, when};
 
 const EVENTS: &str = "create table t (id int primary key, kind text, total int, body text)";
+const UPDATE_ONLY: &str = "on_row_moved = 'update_only'";
 const RULES: &str = r#"
 [[sources.shop.routing.rules]]
 when = { "column.kind" = "debug.*" }
@@ -53,7 +54,7 @@ fn a_row_follows_the_rules_from_its_snapshot_to_its_truncate() {
         "alter table t replica identity full; \
          insert into t values (1, 'order.paid', 5), (2, 'debug.x', 5), (3, null, 5)",
         "snapshot = 'initial'\nexactly_once = true",
-        "on_row_moved = 'delete_old'\non_truncate = 'every_partition'",
+        "",
     );
     let mut daemon = stage.streaming();
     assert_eq!(operations(&stage, &mut daemon, "other", 1), "S");
@@ -78,12 +79,12 @@ fn a_row_follows_the_rules_from_its_snapshot_to_its_truncate() {
 
 #[test]
 fn check_asks_for_the_columns_of_the_rules_in_the_replica_identity() {
-    let (code, said) = command(&stage("", "", ""), &["check"]);
+    let (code, said) = command(&stage("", "", UPDATE_ONLY), &["check"]);
     assert!(
         code == 0 && said.contains("\"total\", which is not in the replica identity"),
         "{said}"
     );
-    let (code, said) = command(&stage("", "", "on_row_moved = 'delete_old'"), &["check"]);
+    let (code, said) = command(&stage("", "", ""), &["check"]);
     assert!(code != 0 && said.contains("needs the old value of \"kind\", \"total\""), "{said}");
 }
 

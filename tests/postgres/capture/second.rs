@@ -26,6 +26,7 @@ const AT_ONCE: (&str, &str) = ("debug_logical_replication_streaming", "immediate
 
 const ROUTED: &str = "tables = [\"public.orders\"]\nstreaming = \"on\"\n\
     [sources.shop.routing]\ntopic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
+    on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
     default_stream = \"$stream\"\n";
 
 #[test]

@@ -151,6 +151,7 @@ fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
          partition by range (id); \
          create unlogged table fast partition of orders for values from (0) to (9)",
         "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+         on_row_moved = 'update_only'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
     );
     let daemon = stage.streaming();

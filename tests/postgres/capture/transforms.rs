@@ -19,6 +19,7 @@ fn explain(stage: &Stage, row: &str) -> String {
 fn a_field_of_the_envelope_routes_a_row_and_the_edits_keep_its_digits_and_headers() {
     let source = r#"
 tables = ["public.events"]
+routing.on_row_moved = "update_only"
 [sources.shop.transforms.route]
 topic_field = "data.kind"
 default_stream = "$stream"
@@ -56,6 +57,7 @@ tables = ["public.events"]
 envelope = "flat"
 [sources.shop.routing]
 topic_column = "kind"
+on_row_moved = "update_only"
 default_stream = "$stream"
 default_topic = "rest"
 strip_routing_columns = true

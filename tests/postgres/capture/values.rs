@@ -140,6 +140,7 @@ fn binary_values_change_neither_where_a_row_goes_nor_its_partition() {
         format!(
             "tables = [\"public.events\"]\n{more}[sources.{key}.routing]\n\
              topic_column = \"kind\"\npartition_key_column = \"owner\"\n\
+             on_row_moved = 'update_only'\n\
              default_topic = \"unknown\"\ndefault_stream = \"{stream}\"\n\
              [sources.{key}.routing.topic_defaults]\npartitions_count = 4\n"
         )

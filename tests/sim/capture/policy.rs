@@ -109,6 +109,8 @@ impl Policy {
             add(format_args!("stream = \"{slot}\"\ntopic = \"{OTHER}\"\n"));
         }
         add(format_args!("[sources.{slot}.routing]\n"));
+        // The oracle expects one message for each change.
+        add(format_args!("on_row_moved = \"update_only\"\non_truncate = \"one_partition\"\n"));
         if self.route != Route::Bound {
             add(format_args!("default_stream = \"{slot}\"\ndefault_topic = \"{OTHER}\"\n"));
         }

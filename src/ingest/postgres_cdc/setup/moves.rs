@@ -97,11 +97,10 @@ impl RowMoves {
 
     fn validate_updates(&self, catalog: Identities<'_>) -> Vec<Finding> {
         let options = catalog.options;
-        if !(options.operations.update && options.operations.delete) {
+        if !(self.deletes_old() && options.operations.update && options.operations.delete) {
             return Vec::new();
         }
         let mut findings = Vec::new();
-        let mut movable = Vec::new();
         for columns in catalog.columns.chunk_by(|one, other| one.table == other.table) {
             let table = &columns[0].table;
             let published = catalog.published.iter().find(|it| it.table == *table);
@@ -114,12 +113,11 @@ impl RowMoves {
             if !sent().any(|column| self.routes_by(column, catalog)) {
                 continue;
             }
-            movable.push(table.to_string());
             let is_payload = |it: &ColumnFact| options.payload_column.as_ref() == Some(&it.name);
             let needed = sent().filter(|it| self.routes_by(it, catalog) || is_payload(it));
             let lacking = needed.filter(|column| !column.key);
             let lacking: Vec<String> = lacking.map(|column| column.name.clone()).collect();
-            if self.deletes_old() && !lacking.is_empty() {
+            if !lacking.is_empty() {
                 // A table that was created in a captured schema must not stop the others.
                 let is_running = options.saved.is_some() && !options.check;
                 let goes_on = is_running && options.tables.by_pattern(&table.schema, &table.name);
@@ -127,22 +125,6 @@ impl RowMoves {
                 findings
                     .extend(refusal(catalog, table, &lacking).map(|it| Finding { level, ..it }));
             }
-        }
-        // An outbox that followed this note would send each event again when its row is deleted.
-        let is_outbox = options.payload_column.is_some();
-        if options.check && !self.deletes_old() && !is_outbox && !movable.is_empty() {
-            findings.push(Finding::new(
-                Level::Info,
-                "row_moves",
-                format!(
-                    "an UPDATE can move a row of {} to another topic or partition, and consumers \
-                     of the old one keep the row",
-                    few(&movable)
-                ),
-                "",
-                "to send them a DELETE, set `on_row_moved = \"delete_old\"` in \
-                 [sources.<source>.routing]",
-            ));
         }
         findings
     }
@@ -152,8 +134,7 @@ impl RowMoves {
         self.name_columns.contains(&column.name) && !options.routed.fixed.contains(&column.table)
             || self.key_column.as_ref() == Some(&column.name)
             || catalog.is_read_by_rule(&column.table, &column.name)
-            || self.is_read_by_route(column)
-                && (self.routes_deletes_by_old_row || !self.deletes_old())
+            || self.is_read_by_route(column) && self.routes_deletes_by_old_row
             || options.row_keys && column.key
     }
 }
@@ -175,7 +156,7 @@ fn refusal(catalog: Identities<'_>, root: &TableName, lacking: &[String]) -> Opt
         "row_move_identity",
         format!(
             "on_row_moved = \"delete_old\" needs the old value of {}, which the replica identity \
-             of {} lacks",
+             of {} lacks, so a row that moves would stay in its old topic or partition",
             few(&lacking),
             few(&partial)
         ),

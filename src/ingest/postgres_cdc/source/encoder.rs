@@ -8,7 +8,7 @@ use hashbrown::{HashMap, HashSet};
 use twox_hash::XxHash32;
 
 use super::errors::invalid_text_error;
-use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage};
+use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage, keeps_routing_columns};
 use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{
@@ -289,11 +289,12 @@ impl RowEncoder {
         if self.abandoned_commit_lsn == Some(row.tx.final_lsn) {
             return Ok(());
         }
-        if self.current_route.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
+        let follows_old_row = row.op == Op::Delete && self.routes_deletes_by_old_row;
+        if follows_old_row || self.current_route_of(row).is_none() {
             if self.column_selector.is_some()
                 || self.checks_text
                 || self.renderer.row_headers.is_some()
-                || self.routes_deletes_by_old_row
+                || follows_old_row
             {
                 // The `?` and the separate `Ok` are deliberate. Returning the result directly would
                 // make the fast path pass its result through memory too.
@@ -305,6 +306,13 @@ impl RowEncoder {
         let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
         self.appender.append(batch, route, row, message, oversized_bytes)
+    }
+
+    /// The route of the previous row, if `row` is of the same version of the same table.
+    #[inline(always)]
+    fn current_route_of(&self, row: &Row<'_, '_>) -> Option<&BoundRoute> {
+        let (version, route) = self.current_route.as_ref()?;
+        (*version == row.relation.version).then_some(&**route)
     }
 
     /// Appends a row of a source with options that the fast path lacks, such as `exclude_columns`
@@ -448,6 +456,10 @@ impl RowEncoder {
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
         if update.old.is_none() || self.abandoned_commit_lsn == Some(update.tx.final_lsn) {
+            return Ok(());
+        }
+        let by_columns = self.current_route_of(update).filter(|_| !self.routes_deletes_by_old_row);
+        if by_columns.is_some_and(|route| keeps_routing_columns(route, update)) {
             return Ok(());
         }
         self.with_filtered_row(batch, update, RowEncoder::append_delete_for_move)

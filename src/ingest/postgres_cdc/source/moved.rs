@@ -10,15 +10,23 @@
 //! the UPDATE again may therefore add or omit that DELETE.
 
 use super::encoder::RowMessage;
-use crate::fanout::route::Columns;
+use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
 use crate::fanout::writer::{MessageOrigin, PayloadDefect, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
+use crate::ingest::postgres::row::{Op, Row};
 
 /// The bit that is set in the row's ordinal (its index in the transaction) to derive the id of the
 /// DELETE. No transaction has so many rows, so the id differs from that of every row.
 pub(super) const MOVED_ROW_ORDINAL_BIT: u64 = 1 << 63;
+
+/// Whether `update` changes none of the columns that `route` reads. Most UPDATEs are of that kind,
+/// and this test spares them from being routed twice.
+pub(super) fn keeps_routing_columns(route: &BoundRoute, update: &Row<'_, '_>) -> bool {
+    let old = Row { op: Op::Delete, new: None, ..*update };
+    route.columns_read_by_routing().all(|(index, _)| old.text(index) == update.text(index))
+}
 
 /// A row's message with the headers of `row_headers`, if that is set.
 pub(super) struct MarkedRowMessage<'r, 's, 'a> {
