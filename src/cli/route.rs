@@ -37,7 +37,7 @@ pub(super) struct ExplainArgs {
     #[arg(long, value_name = "JSON", default_value = "", hide_default_value = true)]
     #[arg(required_unless_present = "payload")]
     pub row: String,
-    /// A key column of the table, for partition_by = "identity"; repeat it for each key column, in
+    /// A key column of the table, which chooses the partition; repeat it for each key column, in
     /// table order
     #[arg(long, value_name = "COLUMN")]
     pub key: Vec<String>,

@@ -11,7 +11,7 @@ use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
 use super::routing::template::TableTemplate;
-use super::routing_plan::{PartitionBy, RoutingPlan};
+use super::routing_plan::{KeyEncoding, PartitionBy, RoutingPlan};
 use super::rules::RuleSet;
 use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
@@ -153,8 +153,9 @@ pub(crate) struct DeliveryPlan {
     pub names_destinations: bool,
     /// Its messages are requests, so one that is not JSON and has no content type may be a form.
     pub has_forms: bool,
-    /// Column 0 of each message is its partition key, a number, wherever the message is routed.
-    pub is_keyed: bool,
+    /// Set if column 0 of each message is its partition key, wherever the message is routed. The
+    /// source makes that key itself, so it is always valid in this encoding.
+    pub own_key: Option<KeyEncoding>,
     /// The destination of each topic of a routed mirror that keeps its topics.
     pub copies: Vec<TopicName>,
     /// The destination of each prefix of logical messages or MQTT filter, unless a route decides.
@@ -222,14 +223,10 @@ impl DeliveryPlan {
         self.transforms.iter().find_map(|transform| transform.selectors()[1])
     }
 
-    /// Whether a column, the replica identity, a transform or the rules give the partition key.
-    pub(crate) fn has_partition_key(&self) -> bool {
-        let RoutingPlan { partition_key_column: column, partition_by, .. } = &self.routing;
-        let mut sending = self.rules.all().iter().filter(|rule| rule.destination.is_some());
-        column.is_some()
-            || *partition_by == PartitionBy::Identity
-            || self.partition_key().is_some()
-            || sending.clone().next().is_some() && sending.all(|it| it.partition_key.is_some())
+    /// Whether rows have their identity as the partition key, and no other key is configured.
+    pub fn has_default_key(&self) -> bool {
+        self.routing.partition_by == PartitionBy::Auto
+            && self.rules.written().iter().all(|rule| rule.partition_key.is_none())
     }
 
     /// The headers that the `route` transform reads.

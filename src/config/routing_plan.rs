@@ -59,6 +59,12 @@ pub enum PartitionBy {
     Balanced,
     /// The replica identity (primary key) is the key.
     Identity,
+    /// The default for rows. It is like `Identity`, but demands nothing of a table, and changes no
+    /// message for a topic of one partition.
+    Auto,
+    /// The name of the table is the key. `Auto` becomes this in a capture of binary values, because
+    /// a key is hashed as text.
+    Table,
 }
 
 /// `[sources.<key>.routing.topic_defaults]`. `None`: the server's default.

@@ -194,7 +194,13 @@ fn partition(
     if of_rule.or(decisions.key_hash).is_some() {
         return Some(request.resolve_partition(partitions, 0));
     }
-    let by_identity = routing.partition_by == PartitionBy::Identity;
+    let by_identity = match routing.partition_by {
+        PartitionBy::Identity => true,
+        PartitionBy::Auto | PartitionBy::Table => {
+            partitions > 1 && message.route.table.name.is_some()
+        }
+        PartitionBy::Balanced => false,
+    };
     let id = request.resolve_partition(partitions, 0);
     why.push(match (request, &routing.partition_key_column) {
         (PartitionRequest::Balanced, Some(column)) => {
@@ -206,7 +212,7 @@ fn partition(
             } else {
                 "the key is NULL: any partition"
             };
-            format!("partition_by = \"identity\": {words}")
+            format!("rows are partitioned by their identity: {words}")
         }
         (PartitionRequest::Balanced, None) => return None,
         (PartitionRequest::Hash(_), column) => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::route::Columns;
-use crate::config::{Config, DeliveryPlan, RoutedPlan, SecretError, Secrets};
+use crate::config::{Config, DeliveryPlan, PartitionBy, RoutedPlan, SecretError, Secrets};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::route::{BoundRoute, Routed, Router};
 
@@ -18,7 +18,8 @@ impl Secrets for NoSecrets {
     }
 }
 
-/// The plan of a capture with these lines in its table and after it.
+/// The plan of a capture with these lines in its table and after it. Unless they configure a
+/// partition key, its rows have none, as with `partition_by = "balanced"`.
 pub(super) fn source(lines: &str) -> RoutedPlan {
     let text = format!(
         "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
@@ -26,7 +27,11 @@ pub(super) fn source(lines: &str) -> RoutedPlan {
          connection = \"postgresql://u@db/shop\"\ntables = \"*\"\n{lines}\n"
     );
     let plan = Config::parse(&text, "t.toml", &NoSecrets);
-    plan.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
+    let mut plan = plan.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0);
+    if plan.delivery.routing.partition_by == PartitionBy::Auto {
+        Arc::make_mut(&mut plan.delivery).routing.partition_by = PartitionBy::Balanced;
+    }
+    plan
 }
 
 /// Columns `topic` and `stream` with defaults, to which further lines of `[routing]` can be added.

@@ -273,18 +273,20 @@ impl Router {
                 )?
             }
         };
-        self.partition_if_healthy(destinations, dest, || bound.wish(row))
+        self.partition_if_healthy(destinations, dest, |count| bound.wish_among(count, row))
     }
 
-    /// Like [`Router::settled`], for a message whose rules have run.
+    /// Like [`Router::settled`], for a message whose rules have run. `request` gives its partition
+    /// for the number of partitions that the topic has.
     #[inline]
     pub(super) fn settled_intent(
         &self,
         destinations: &Destinations,
         intent: Intent<'_>,
+        request: impl FnOnce(u32) -> PartitionRequest,
     ) -> Option<(DestId, u32)> {
         let dest = intent.known_destination(destinations)?;
-        self.partition_if_healthy(destinations, dest, || intent.partition)
+        self.partition_if_healthy(destinations, dest, request)
     }
 
     #[inline(always)]
@@ -292,14 +294,14 @@ impl Router {
         &self,
         destinations: &Destinations,
         dest: DestId,
-        request: impl FnOnce() -> PartitionRequest,
+        request: impl FnOnce(u32) -> PartitionRequest,
     ) -> Option<(DestId, u32)> {
         if self.refusal_if_dead_letter_only(dest).is_some() {
             return None;
         }
         let entry = destinations.at(dest);
         let count = entry.partitions().filter(|_| entry.is_live() && !entry.breaker.is_open())?;
-        match choose(request(), Some(count), entry.turn) {
+        match choose(request(count), Some(count), entry.turn) {
             KeyChoice::Partition(partition) if partition < count => Some((dest, partition)),
             _ => None,
         }
@@ -351,6 +353,19 @@ impl Router {
         let count = count.unwrap_or(partition::MOST_PARTITIONS);
         matches!(intent.partition, PartitionRequest::Id(id) if id >= count)
             || judge(&self.plan.routing.admission, stream, topic).is_err()
+    }
+
+    /// Whether the topic of this message has only one partition. Until the topic is looked up, that
+    /// is judged by the number of partitions with which it would be created.
+    pub(super) fn has_one_partition(
+        &self,
+        destinations: &Destinations,
+        intent: Intent<'_>,
+    ) -> bool {
+        let (stream, topic) = self.names(intent);
+        let count =
+            destinations.find(stream, topic).and_then(|dest| destinations.at(dest).partitions());
+        count.unwrap_or(self.plan.routing.topic_defaults.partitions_count) == 1
     }
 
     /// The reason to refuse a row that names this destination, if the destination is reserved for

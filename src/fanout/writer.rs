@@ -227,8 +227,11 @@ impl<'a> BatchWriter<'a> {
             (old_route.choose_by_keys(old), new_route.choose_by_keys(new));
         let old = old_route.intent(old_choice.as_ref(), None, old);
         let new = new_route.intent(new_choice.as_ref(), None, new);
-        let Producer { router, destinations, .. } = &*self.producer;
-        (has_new_key || router.names(old) != router.names(new) || old.partition != new.partition)
+        let Producer { plan, router, destinations, .. } = &*self.producer;
+        // Nobody has asked for the default key, so it adds no message to a topic of one partition.
+        let leaves_partition = old.partition != new.partition
+            && !(plan.has_default_key() && router.has_one_partition(destinations, old));
+        (has_new_key || router.names(old) != router.names(new) || leaves_partition)
             && !router.is_undeliverable(destinations, old)
     }
 
@@ -360,9 +363,11 @@ impl<'a> BatchWriter<'a> {
         if let Some(why) = message.decisions.unreadable_and_refused {
             return self.refuse_unreadable(message, why);
         }
-        let intent = message.intent();
+        let intent = message.keyless_intent();
         let Producer { router, destinations, .. } = &*self.producer;
-        let written = match router.settled_intent(destinations, intent) {
+        let settled =
+            router.settled_intent(destinations, intent, |count| message.partition_among(count));
+        let written = match settled {
             Some((dest, id)) => self.write(message, dest, KeyChoice::Partition(id), &[]),
             None if intent.is_dropped() => Ok(()),
             None => self.admit_and_write(message),

@@ -79,11 +79,20 @@ fn explain_payload(source: &RoutedPlan, sample: &Sample) -> Vec<Explanation> {
         }
         _ => (MessageOrigin::Unknown, None),
     };
-    if plan.is_keyed && plan.partition_key().is_none() {
-        why.push(match source.mirror() {
-            Some(_) => "a real message has a key, which is the number of its upstream partition",
-            None => "a real message has a key, which stands for its file",
-        });
+    if plan.own_key.is_some() && plan.partition_key().is_none() {
+        let has_partitions = plan.routing.topic_defaults.partitions_count > 1;
+        match &source.source {
+            SourcePlan::RoutedMirror(_) => {
+                why.push("a real message has a key, which is the number of its upstream partition");
+            }
+            SourcePlan::File(_) if has_partitions => {
+                why.push("a real message has a key, which stands for its file");
+            }
+            SourcePlan::Mqtt(_) if has_partitions => {
+                why.push("a real message has a key, which is its MQTT topic");
+            }
+            _ => {}
+        }
     }
     let mut producer = Producer::new(plan.clone());
     let mut batch = BatchWriter::new(&mut producer, usize::MAX, false);

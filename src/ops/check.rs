@@ -7,7 +7,7 @@
 mod group;
 pub(crate) mod online;
 mod shared_topics;
-mod snapshot_order;
+mod snapshot_operations;
 
 use std::io::ErrorKind;
 
@@ -149,8 +149,7 @@ fn plan_findings(plan: &Config) -> Vec<Finding> {
     findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
-    findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
-    findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
+    findings.extend(plan.routed.iter().filter_map(snapshot_operations::without_updates));
     findings.extend(shared_topics::warnings(&plan.routed));
     findings.extend(check_assertions(plan));
     findings

@@ -21,8 +21,6 @@ pub(crate) struct ChangeOptions {
     pub has_row_headers: bool,
     /// Whether a TRUNCATE is copied to every partition that can hold rows of its table.
     pub truncates_every_partition: bool,
-    /// Whether a row can have several messages and no partition key keeps them in order.
-    pub lacks_partition_key: bool,
     /// The columns that routing reads in the payload or the headers, as those name them.
     pub route_columns: Vec<String>,
 }
@@ -41,18 +39,6 @@ impl DeliveryPlan {
         let has_key = self.partition_key().is_some() && has_row_headers;
         (self.route().is_some() || has_key || !self.rules.written().is_empty()) && !self.splits()
     }
-
-    /// The setting that gives each row a partition key, as advice.
-    pub(crate) fn partition_key_advice(&self) -> String {
-        let key = &self.key;
-        match self.route() {
-            None => format!("set `partition_by = \"identity\"` in [sources.{key}.routing]"),
-            Some(_) => format!(
-                "set `row_headers = true` in [sources.{key}], and set `partition_key_header = \
-                 \"tidegate_key\"` in [sources.{key}.transforms.route]"
-            ),
-        }
-    }
 }
 
 /// Reads the options of the capture `section`, whose other delivery settings are in `plan`.
@@ -70,7 +56,6 @@ pub(in crate::config) fn read(
     routing.record_default("on_truncate", word);
     let has_row_headers = section.boolean_or("row_headers", false);
     let has_rows = section.has("tables");
-    let has_key = plan.has_partition_key();
     let deletes = has_rows && operations.delete;
     if deletes && !has_row_headers && *envelope == EnvelopePlan::Record {
         warn_of_delete_without_row(section, plan);
@@ -78,7 +63,6 @@ pub(in crate::config) fn read(
     ChangeOptions {
         has_row_headers,
         truncates_every_partition: routing.choice("on_truncate", &choices).unwrap_or(usual),
-        lacks_partition_key: has_rows && (operations.update || operations.delete) && !has_key,
         route_columns: match deletes {
             true => check_route(section, plan, envelope, has_row_headers),
             false => Vec::new(),

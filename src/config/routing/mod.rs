@@ -131,6 +131,10 @@ pub(super) fn read_routing(
 /// Derives the source's rules from its keys, and checks their destinations against admission.
 pub(super) fn complete(section: &Section<'_>, plan: &mut DeliveryPlan) {
     plan.update_rules();
+    let has_key = plan.routing.partition_key_column.is_some() || plan.partition_key().is_some();
+    if has_key && plan.routing.partition_by == PartitionBy::Auto {
+        plan.routing.partition_by = PartitionBy::Balanced;
+    }
     if has_rules(section) && plan.route().is_none() {
         check_cap(&section.table_or_empty("routing"), &plan.routing, plan.literals().len());
     }
@@ -161,14 +165,15 @@ fn read_table(
     tables: Option<&TableSelection>,
 ) -> Option<RoutingPlan> {
     let route = route_table(section);
+    let has_rows = tables.is_some();
     let bound = match route {
-        Some(_) => refuse_next_to_route(section, routing).map(|()| Some(None))?,
+        Some(_) => refuse_next_to_route(section, routing, has_rows).map(|()| Some(None))?,
         None => read_bound(section, routing),
     };
     let names_topics = prefixes::is_listed(section) || has_rules(section);
     let defaults = read_defaults(routing, names_topics);
     let topic_defaults = read_topic_defaults(routing);
-    let keys = read_partitioning(routing, &topic_defaults);
+    let keys = read_partitioning(routing, &topic_defaults, has_rows);
     let by_table = read_by_table(routing);
     let breaker = read_breaker(routing);
     let prewarm = read_prewarm(routing);
@@ -199,7 +204,7 @@ fn read_table(
     };
     // The destinations of a route transform are checked by `complete`.
     if route.is_none() {
-        if tables.is_some() {
+        if has_rows {
             record_row_defaults(routing, &plan);
         }
         check_strip(routing, &plan);
@@ -221,16 +226,20 @@ fn record_row_defaults(routing: &Section<'_>, plan: &RoutingPlan) {
     }
     if plan.partition_key_column.is_some() {
         routing.record_default("partition_key_encoding", "bytes");
-    } else {
-        routing.record_default("partition_by", "balanced");
     }
 }
 
 /// A route transform gives each message its whole destination, so any other key that names or
-/// derives one is a mistake. `None`: there is such a key.
-fn refuse_next_to_route(section: &Section<'_>, routing: &Section<'_>) -> Option<()> {
+/// derives one is a mistake. `None`: there is such a key. Rows that the transform gives no key are
+/// placed by `partition_by`.
+fn refuse_next_to_route(
+    section: &Section<'_>,
+    routing: &Section<'_>,
+    has_rows: bool,
+) -> Option<()> {
     let expected = "one place that says where messages go";
-    if let Some(key) = DERIVING_KEYS.iter().find(|key| routing.has(key)) {
+    let mut refused = DERIVING_KEYS.iter().filter(|key| !(has_rows && **key == "partition_by"));
+    if let Some(key) = refused.find(|key| routing.has(key)) {
         let seen = format!("transforms.route next to routing.{key}");
         let advice = "keep the routing keys, or the transform; admission, circuit_breaker and \
                       topic_defaults serve both";
@@ -323,13 +332,18 @@ fn read_defaults(routing: &Section<'_>, names_topics: bool) -> Option<Option<Top
 fn read_partitioning(
     routing: &Section<'_>,
     topic_defaults: &TopicDefaults,
+    has_rows: bool,
 ) -> (KeyEncoding, PartitionBy) {
     let encodings = [
         ("bytes", KeyEncoding::Bytes),
         ("key_u32", KeyEncoding::KeyU32),
         ("partition_id", KeyEncoding::PartitionId),
     ];
-    let by = [("balanced", PartitionBy::Balanced), ("identity", PartitionBy::Identity)];
+    let by = [
+        ("auto", PartitionBy::Auto),
+        ("balanced", PartitionBy::Balanced),
+        ("identity", PartitionBy::Identity),
+    ];
     let encoding = routing.choice("partition_key_encoding", &encodings);
     let by = routing.choice("partition_by", &by);
     let has_column = routing.has("partition_key_column");
@@ -352,7 +366,11 @@ fn read_partitioning(
             partitions that the column's values refer to";
         routing.fail("partition_key_encoding", words(seen, "a count above 1", advice));
     }
-    (encoding.unwrap_or(KeyEncoding::Bytes), by.unwrap_or(PartitionBy::Balanced))
+    if has_rows && !has_column {
+        routing.record_default("partition_by", "auto");
+    }
+    let usual = if has_rows { PartitionBy::Auto } else { PartitionBy::Balanced };
+    (encoding.unwrap_or(KeyEncoding::Bytes), by.unwrap_or(usual))
 }
 
 fn read_by_table<'t>(routing: &Section<'t>) -> Option<Vec<TableEntry<'t>>> {

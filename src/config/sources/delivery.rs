@@ -121,7 +121,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         names_destinations: false,
         has_forms: false,
         template: None,
-        is_keyed: false,
+        own_key: None,
         copies: Vec::new(),
         by_prefix: Vec::new(),
         dialect: Dialect::Own,

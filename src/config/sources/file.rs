@@ -8,10 +8,10 @@ use std::time::Duration;
 use glob::{MatchOptions, Pattern};
 
 use super::{MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery, policy};
-use crate::config::DeliveryPlan;
 use crate::config::reader::{Section, short, words};
 use crate::config::routing::read_payload_routing;
 use crate::config::value::show_size;
+use crate::config::{DeliveryPlan, KeyEncoding};
 
 const MAX_GLOBS: usize = 256;
 /// The highest `max_line_bytes`.
@@ -80,9 +80,10 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let rotate_wait = section.duration_or("rotate_wait", Duration::from_secs(60));
     let format = policy(section, "format", &FORMATS);
     let path_header = read_path_header(section, format);
-    let is_keyed = policy(section, "partition_by", &[("balanced", false), ("file", true)]);
+    let is_keyed = policy(section, "partition_by", &[("file", true), ("balanced", false)]);
+    let own_key = is_keyed.then_some(KeyEncoding::KeyU32);
     let delivery =
-        DeliveryPlan { is_keyed, ..delivery::read(table, read_payload_routing(section))? };
+        DeliveryPlan { own_key, ..delivery::read(table, read_payload_routing(section))? };
     let plan = FilePlan {
         paths: paths?,
         starts_at_end,

@@ -19,8 +19,8 @@ use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
 use crate::config::rules::read::has_rules;
 use crate::config::transforms::route_table;
 use crate::config::{
-    ClusterPlan, DeliveryPlan, InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired,
-    TopicPlan,
+    ClusterPlan, DeliveryPlan, InitialOffset, KeyEncoding, OnHistoryChanged, OnMissingUpstream,
+    OnOffsetExpired, TopicPlan,
 };
 
 /// The kind that status and the state files show, which tells it from an exactly-once mirror.
@@ -94,7 +94,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
     let from = from?.1?;
     let topics = topics?;
-    delivery.is_keyed = true;
+    delivery.own_key = Some(KeyEncoding::KeyU32);
     if keeps_topics {
         add_destinations(section, &mut delivery, &topics);
     }

@@ -25,7 +25,8 @@ use crate::config::risk::refuse_public_literals;
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
 use crate::config::{
-    AcceptedRisks, ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination, Risk,
+    AcceptedRisks, ClientTls, DeliveryPlan, KeyEncoding, OnAdmissionFailure, OnMissingDestination,
+    Risk,
 };
 use crate::secret::Secret;
 
@@ -153,7 +154,10 @@ impl MqttPlan {
 pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
     let plan = read_plan(table.key, section);
+    let keys = [("topic", Some(KeyEncoding::Bytes)), ("balanced", None)];
+    let own_key = policy(section, "partition_by", &keys);
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
+    delivery.own_key = own_key;
     let plan = plan?;
     add_destinations(section, &mut delivery, &plan.subscriptions);
     prefer_dead_letters(section, &mut delivery);

@@ -40,6 +40,9 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
     let binary = binary && !reads_text(section, &delivery, envelope.as_ref());
     section.record("binary", Used::Value(binary.into()));
+    if binary && delivery.routing.partition_by == PartitionBy::Auto {
+        delivery.routing.partition_by = PartitionBy::Table;
+    }
     delivery.has_columns_in_payload = !matches!(envelope, Some(EnvelopePlan::Column { .. }));
     delivery.template = template::read(section, tables.as_ref()?);
     delivery.update_rules();

@@ -411,15 +411,6 @@ impl TopicLookups {
                 return false;
             }
         }
-        let is_for_rows = self.plan.routing.admission.dead_letter.as_ref() != Some(&entry.topic);
-        if self.plan.changes.lacks_partition_key && facts.partitions > 1 && is_for_rows {
-            let topic = &entry.topic;
-            let advice = self.plan.partition_key_advice();
-            cx.notice_log.log_remark_once(format!(
-                "unordered: {topic:#} has several partitions and rows have no partition key, so a \
-                 consumer may read the changes of a row out of order; {advice}"
-            ));
-        }
         entry.facts = Some(facts);
         entry.is_volatile = false;
         self.pending_lookups.remove(&dest);

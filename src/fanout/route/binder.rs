@@ -10,7 +10,7 @@ use super::quick::QuickRules;
 use super::{AdmissionVerdict, BoundRoute, RouteError, WRITTEN_RULES, admit_destination};
 use crate::batch::TopicName;
 use crate::config::rules::{Rule, RuleOrigin, RuleValue, TemplatePiece};
-use crate::config::{DeliveryPlan, KeyEncoding, PartitionBy, TableName};
+use crate::config::{DeliveryPlan, KeyEncoding, TableName};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::naming::{BoundTable, RoutingColumn, Stripped, is_blank};
 use crate::fanout::rules::{RuleList, RuleMatcher};
@@ -221,13 +221,9 @@ impl RouteBinder {
             Some(column) => find("partition_key_column", column)?,
             None => None,
         };
-        let key = match (key_column, routing.partition_by) {
-            (Some(index), _) => PartitionKeyRule::of_column(index, routing),
-            (None, PartitionBy::Identity) => {
-                let keys = columns.iter().enumerate().filter(|(_, (_, is_key))| *is_key);
-                PartitionKeyRule::Identity(keys.map(|(index, _)| index).collect())
-            }
-            (None, PartitionBy::Balanced) => PartitionKeyRule::None,
+        let key = match key_column {
+            Some(index) => PartitionKeyRule::of_column(index, routing),
+            None => PartitionKeyRule::of_table(&self.plan, (schema, name), columns),
         };
         let column_of = |value: &RuleValue| index_of(value.name.column()?).map(RoutingColumn::new);
         let key_columns = key.key_column_indexes().iter();
@@ -242,10 +238,8 @@ impl RouteBinder {
 
     /// Adds what follows from the rest of the route. `first_of_keys` is the first of its `of_keys`.
     fn finish(&self, mut route: BoundRoute, first_of_keys: Option<&Rule>) -> BoundRoute {
-        if self.plan.is_keyed {
-            // The source gives every message a key, and presents it as column 0.
-            let encoding = KeyEncoding::KeyU32;
-            route.partition_key_rule = PartitionKeyRule::Column { index: 0, encoding };
+        if let Some(encoding) = self.plan.own_key {
+            route.partition_key_rule = PartitionKeyRule::Own(encoding);
         }
         if let Some(rule) = first_of_keys.filter(|_| self.plan.routing.strip) {
             route.stripped = route.table.columns_in_names(rule);

@@ -148,11 +148,19 @@ impl BoundRoute {
         self.stripped.as_slice()
     }
 
-    /// The partition that a row asks for, according to its key.
+    /// The partition that a row asks for in a topic with this many `partitions`. If it has only
+    /// one, a key that cannot be invalid is not even read.
     #[inline(always)]
-    pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
+    pub(super) fn wish_among(&self, partitions: u32, row: &impl Columns) -> PartitionRequest {
         match self.partition_key_rule {
             PartitionKeyRule::None => PartitionRequest::Balanced,
+            PartitionKeyRule::Identity(_)
+            | PartitionKeyRule::Own(_)
+            | PartitionKeyRule::Table(_)
+                if partitions == 1 =>
+            {
+                PartitionRequest::Balanced
+            }
             _ => self.partition_key_rule.partition_request(row),
         }
     }
@@ -272,6 +280,16 @@ impl BoundRoute {
         key_hash: Option<u32>,
         row: &impl Columns,
     ) -> Intent<'a> {
+        let partition = self.partition_among(partition::MOST_PARTITIONS, choice, key_hash, row);
+        Intent { partition, ..self.keyless_intent(choice) }
+    }
+
+    /// Like [`BoundRoute::intent`], for a message without a partition key.
+    #[inline]
+    pub(in crate::fanout) fn keyless_intent<'a>(
+        &'a self,
+        choice: Option<&'a Choice>,
+    ) -> Intent<'a> {
         let target = match choice.map(|choice| (&self.rules.places[choice.rule], choice)) {
             None => Target::Fixed(&self.otherwise),
             Some((Some(place), _)) => Target::Fixed(place),
@@ -280,14 +298,26 @@ impl BoundRoute {
                 Target::Named(stream, topic)
             }
         };
-        let key_hash = choice.and_then(|choice| choice.key_hash).or(key_hash);
         Intent {
             target,
-            partition: match key_hash.filter(|_| !self.is_pinned()) {
-                Some(hash) => PartitionRequest::Hash(hash),
-                None => self.wish(row),
-            },
+            partition: PartitionRequest::Balanced,
             is_default: self.rule(choice).is_some_and(|rule| rule.is_default),
+        }
+    }
+
+    /// The partition of [`BoundRoute::intent`], for a topic with this many `partitions`.
+    #[inline]
+    pub(in crate::fanout) fn partition_among(
+        &self,
+        partitions: u32,
+        choice: Option<&Choice>,
+        key_hash: Option<u32>,
+        row: &impl Columns,
+    ) -> PartitionRequest {
+        let key_hash = choice.and_then(|choice| choice.key_hash).or(key_hash);
+        match key_hash.filter(|_| !self.is_pinned()) {
+            Some(hash) => PartitionRequest::Hash(hash),
+            None => self.wish_among(partitions, row),
         }
     }
 

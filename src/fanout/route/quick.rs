@@ -72,7 +72,7 @@ impl RecentDecisions {
             }
             Decision::Drop(rule) => (Some(rule as usize), None),
             Decision::Send(rule, dest) => {
-                let request = || partition_request(route, rule as usize, row);
+                let request = |count: u32| partition_request(route, rule as usize, count, row);
                 (
                     Some(rule as usize),
                     Some(router.partition_if_healthy(destinations, dest, request)?),
@@ -105,11 +105,16 @@ fn decide(destinations: &Destinations, route: &BoundRoute, row: &impl Columns) -
 
 /// The partition for a row that the rule with this index has matched by its columns.
 #[inline(always)]
-fn partition_request(route: &BoundRoute, rule: usize, row: &impl Columns) -> PartitionRequest {
+fn partition_request(
+    route: &BoundRoute,
+    rule: usize,
+    partitions: u32,
+    row: &impl Columns,
+) -> PartitionRequest {
     let key = route.rules.matcher.set.all()[rule].partition_key.as_ref();
     let mut reader = ColumnReader { table: &route.table, row };
     match key.and_then(|key| reader.key(key).ok()?.map(partition::hash)) {
         Some(hash) => PartitionRequest::Hash(hash),
-        None => route.wish(row),
+        None => route.wish_among(partitions, row),
     }
 }

@@ -16,7 +16,7 @@ use twox_hash::XxHash3_64;
 use super::{BoundRoute, Columns};
 use crate::batch::TopicName;
 use crate::config::{
-    Config, DeliveryPlan, Edit, FieldTransform, KeyEncoding, SystemSecrets, Transform,
+    Config, DeliveryPlan, Edit, FieldTransform, KeyEncoding, PartitionBy, SystemSecrets, Transform,
 };
 use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer};
 use crate::fanout::group::Content;
@@ -153,7 +153,12 @@ fn configuration(rng: &mut Rng, has_tables: bool) -> (String, Arc<DeliveryPlan>)
         let accepting = with_token.replace("to = 'w'\n", risks);
         let parsed_text = accepting.replace("fields = ['kind']", STAND_IN_FOR_KIND);
         if let Ok(mut config) = Config::parse(&parsed_text, "t.toml", &SystemSecrets) {
-            return (text, with_kind_deleted(config.routed.remove(0).delivery));
+            let mut plan = with_kind_deleted(config.routed.remove(0).delivery);
+            // In that release, the default of `partition_by` was "balanced".
+            if plan.routing.partition_by == PartitionBy::Auto {
+                Arc::make_mut(&mut plan).routing.partition_by = PartitionBy::Balanced;
+            }
+            return (text, plan);
         }
     }
 }

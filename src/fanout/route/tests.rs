@@ -327,7 +327,7 @@ fn keys_choose_partitions_once_these_are_known() {
 fn the_identity_is_every_key_column() {
     let plan = routed("partition_by = \"identity\"");
     let mut world = World::new(&plan);
-    assert_eq!(world.bound.wish(&row(&[Some("17")])), PartitionRequest::Hash(hash(b"17")));
+    assert_eq!(world.bound.wish_among(2, &row(&[Some("17")])), PartitionRequest::Hash(hash(b"17")));
     let two = [("id", true), ("region", true), ("x", false)];
     world.bound = world
         .router
@@ -338,12 +338,16 @@ fn the_identity_is_every_key_column() {
             &[("id", true), ("topic", true), ("stream", false)],
         )
         .unwrap();
-    let both = world.bound.wish(&row(&[Some("17"), Some("t"), None]));
+    let both = world.bound.wish_among(2, &row(&[Some("17"), Some("t"), None]));
     assert!(matches!(both, PartitionRequest::Hash(found) if found != hash(b"17")));
     world.bound = world.router.bind(&mut world.table, "public", "free", &two).unwrap();
-    assert_eq!(world.bound.wish(&row(&[Some("17"), Some("t")])), both);
+    assert_eq!(world.bound.wish_among(2, &row(&[Some("17"), Some("t")])), both);
     let none = world.router.bind(&mut world.table, "public", "log", &[("x", false)]).unwrap();
-    assert_eq!(none.wish(&row(&[Some("1")])), PartitionRequest::Balanced, "a table without a key");
+    assert_eq!(
+        none.wish_among(2, &row(&[Some("1")])),
+        PartitionRequest::Balanced,
+        "a table without a key"
+    );
 }
 
 #[test]
@@ -436,7 +440,7 @@ fn a_blank_value_is_like_null_unless_a_policy_takes_it() {
 
         assert_eq!(dropping.send(&row(&values)), Routed::Dropped(Some(Reason::InvalidName)));
         assert_eq!(
-            hashed.bound.wish(&row(&values)),
+            hashed.bound.wish_among(2, &row(&values)),
             PartitionRequest::Hash(hash(blank.as_bytes()))
         );
     }

@@ -15,6 +15,7 @@ use crate::config::Transform;
 use crate::config::rules::Rule;
 use crate::fanout::dead_letter::{KeptValues, UntransformedPart};
 use crate::fanout::naming::{Stripped, shortened};
+use crate::fanout::partition::PartitionRequest;
 use crate::fanout::route::{BoundRoute, Columns, Intent};
 use crate::fanout::rules::message::{FieldBuffers, MessageContext, MessageOrigin, MessageReader};
 use crate::fanout::stamp::MessagePosition;
@@ -175,6 +176,19 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     pub fn intent(&self) -> Intent<'_> {
         let TransformDecisions { choice, key_hash, .. } = &self.decisions;
         self.route.intent(choice.as_ref(), *key_hash, &self.source_message)
+    }
+
+    /// Like [`TransformedMessage::intent`], without the partition.
+    #[inline]
+    pub fn keyless_intent(&self) -> Intent<'_> {
+        self.route.keyless_intent(self.decisions.choice.as_ref())
+    }
+
+    /// The partition that the message asks for in a topic with this many `partitions`.
+    #[inline]
+    pub fn partition_among(&self, partitions: u32) -> PartitionRequest {
+        let TransformDecisions { choice, key_hash, .. } = &self.decisions;
+        self.route.partition_among(partitions, choice.as_ref(), *key_hash, &self.source_message)
     }
 
     /// The index of the rule that has matched the message.

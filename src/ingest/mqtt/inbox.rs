@@ -232,8 +232,9 @@ struct Received<'a> {
 }
 
 impl Columns for Received<'_> {
+    /// The MQTT topic is the partition key.
     fn text(&self, _: usize) -> Option<&[u8]> {
-        None
+        Some(&self.publish.topic[..])
     }
 }
 

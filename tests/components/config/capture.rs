@@ -173,7 +173,7 @@ fn a_bound_source_has_every_default() {
     let routing = plan.routing.clone();
     assert_eq!(routing.bound, Some(TopicName::new("commerce", "changes")));
     assert_eq!(routing.topic_defaults.partitions_count, 1);
-    assert_eq!(routing.partition_by, PartitionBy::Balanced);
+    assert_eq!(routing.partition_by, PartitionBy::Auto);
     assert_eq!(routing.admission.mode, AdmissionMode::Open);
     assert!(!routing.admission.written_by_operator);
     assert_eq!(routing.on_missing_destination, OnMissingDestination::Error);

@@ -142,7 +142,7 @@ fn a_new_table_with_a_full_identity_has_its_primary_key_at_once() {
 }
 
 #[test]
-fn check_and_the_log_say_what_a_consumer_would_miss() {
+fn check_says_what_a_consumer_would_miss() {
     let sql = "create table t (id int primary key, kind text)";
     let routed = format!("tables = ['t']\n{}", by_field("data."));
     assert!(Stage::new(sql, &routed).checked("row_move_identity").0.is_some());
@@ -155,12 +155,19 @@ fn check_and_the_log_say_what_a_consumer_would_miss() {
     assert!(Stage::new(sql, released).checked("row_move_identity").0.is_none());
     let with_headers = format!("{released}\nrow_headers = true");
     assert!(Stage::new(sql, &with_headers).checked("row_move_identity").0.is_some());
+}
+
+#[test]
+fn a_row_stays_in_one_partition_of_an_existing_topic_by_default() {
+    let sql = "create table t (id int primary key, n int); alter table t replica identity full";
     let stage = Stage::new(sql, "tables = ['t']\nstream = '$stream'\ntopic = 'a'");
     stage.pair.down.create_durable_topic(&stage.topic("a"), 3);
-    assert!(stage.checked("unordered").0.is_some());
-    let daemon = stage.streaming();
-    eventually(limit(), "a warning", || {
-        when(daemon.lines().iter().any(|line| line.contains("unordered: ")))
-    });
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into t values (1, 0)");
+    for count in 2..=6 {
+        stage.pg.sql("update t set n = n + 1");
+        stage.wait_for(&mut daemon, "a", count);
+    }
+    assert_eq!(stage.got_in(&stage.topic("a")).iter().map(Vec::len).max(), Some(6));
     daemon.stop();
 }

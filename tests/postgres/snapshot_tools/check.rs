@@ -52,23 +52,3 @@ fn check_refuses_a_standby() {
     stage.connection = standby.url();
     expect(&stage, &["check"], 1, &["snapshot_standby", "cannot write the watermarks"]);
 }
-
-#[test]
-fn check_warns_if_rows_of_one_key_may_reach_different_partitions() {
-    let mut stage = Stage::new(TABLE, &keys(r#"["a"]"#));
-    stage.pair.down.create_durable_topic(&stage.topic("rows"), 2);
-    let plain = stage.source.clone();
-    let mut warnings = |keys: &str| {
-        stage.source = format!("{plain}{keys}");
-        [&["check", "--offline"][..], &["check"]].map(|arguments| {
-            let (code, said) = tidegate(&stage, arguments);
-            assert_eq!(code, 0, "{said}");
-            said.matches("snapshot_unordered").count()
-        })
-    };
-    let four = "routing.topic_defaults.partitions_count = 4\n";
-    assert_eq!(warnings(""), [0, 1], "the topic exists with two partitions");
-    assert_eq!(warnings(four), [1, 1]);
-    assert_eq!(warnings(&format!("{four}routing.partition_by = \"identity\"")), [0, 0]);
-    assert_eq!(warnings(&format!("{four}routing.partition_key_column = \"id\"")), [0, 0]);
-}

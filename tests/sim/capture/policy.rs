@@ -118,7 +118,7 @@ impl Policy {
             add(format_args!("topic_column = \"kind\"\n"));
         }
         match self.key {
-            Key::None => {}
+            Key::None => add(format_args!("partition_by = \"balanced\"\n")),
             Key::Identity => add(format_args!("partition_by = \"identity\"\n")),
             Key::Column => add(format_args!("partition_key_column = \"id\"\n")),
         }

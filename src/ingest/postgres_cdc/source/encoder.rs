@@ -59,7 +59,7 @@ pub(super) struct RowEncoder {
     current_route: Option<(u32, Arc<BoundRoute>)>,
     /// Whether UPDATE or DELETE is captured, so that tables need a replica identity.
     needs_replica_identity: bool,
-    partitions_by_row_key: bool,
+    partition_by: PartitionBy,
     decoder_reports_oids: bool,
     schema_routes: SchemaRoutes,
     /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
@@ -152,7 +152,7 @@ impl RowEncoder {
             column_selector: None,
             current_route: None,
             needs_replica_identity: plan.operations.update || plan.operations.delete,
-            partitions_by_row_key: plan.routing.partition_by == PartitionBy::Identity,
+            partition_by: plan.routing.partition_by,
             decoder_reports_oids: plan.decoder == Decoder::PgOutput,
             schema_routes: SchemaRoutes::new(plan),
             deletes_moved_rows: false,
@@ -197,7 +197,7 @@ impl RowEncoder {
 
     /// Whether a message or its partition depends on which columns are the row's key.
     pub fn reads_row_keys(&self) -> bool {
-        self.partitions_by_row_key
+        matches!(self.partition_by, PartitionBy::Identity | PartitionBy::Auto)
             || self.renderer.row_headers.is_some()
             || self.renderer.envelope.debezium.is_some()
     }
@@ -606,7 +606,7 @@ impl RowEncoder {
             ));
         }
         let is_full = relation.identity == b'f' && columns.iter().all(|(_, is_key)| *is_key);
-        if self.partitions_by_row_key && is_full && columns.len() > 1 {
+        if self.partition_by == PartitionBy::Identity && is_full && columns.len() > 1 {
             batch.producer().tell(format!(
                 "row_key: rows of {} are partitioned by all their columns, so the changes of one \
                  row can arrive out of order; if its primary key has fewer columns, restart the \

@@ -15,7 +15,6 @@ use crate::iggy_wire::TopicInfo;
 use crate::ingest::pg_io::{PgConnError, TlsFault};
 use crate::ingest::postgres::finding::{Finding as Found, Level};
 use crate::ingest::postgres::service::ManagedService;
-use crate::ops::check::snapshot_order;
 use crate::ops::finding::{Class, Finding};
 
 /// All findings about one source. `running`: a daemon moves its position during the check.
@@ -55,10 +54,6 @@ pub(super) fn findings(
         findings.extend(used.iter().filter_map(|topic| {
             let TopicLookup::Found(info) = answers.topics.get(topic)? else { return None };
             named.durability(topic, info)
-        }));
-        findings.extend(plan.literals().into_iter().filter_map(|topic| {
-            let TopicLookup::Found(info) = answers.topics.get(&topic)? else { return None };
-            snapshot_order::existing_topic(source, &format!("{topic:#}"), info.partitions_count)
         }));
     }
     findings
