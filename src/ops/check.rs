@@ -397,13 +397,35 @@ fn admin_exposure(config: &Config) -> Option<Finding> {
 }
 
 fn exposure(plan: &HttpPlan) -> Option<Finding> {
-    let (key, seen) = match &plan.token {
-        _ if plan.listener.address.is_loopback() || plan.path.is_none() => return None,
-        Some(_) if plan.listener.tls.is_none() => {
-            ("token", "without tls, the token crosses the network in clear text")
+    if plan.listener.address.is_loopback() || plan.listener.tls.is_some() || plan.path.is_none() {
+        return None;
+    }
+    let (key, seen) = match (&plan.token, &plan.basic_auth) {
+        (Some(_), _) => ("token", "without tls, the token crosses the network in clear text"),
+        (None, Some(_)) => {
+            ("basic_auth", "without tls, the password crosses the network in clear text")
         }
-        _ => return None,
+        (None, None) => return None,
     };
     let note = Finding::note(format!("sources.{}.{key}", plan.key), seen);
     Some(Finding { class: Class::Warning, ..note })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{Config, SystemSecrets};
+
+    #[test]
+    fn a_password_without_tls_is_warned_of_off_loopback() {
+        for (host, is_exposed) in [("0.0.0.0", true), ("127.0.0.1", false)] {
+            let text = format!(
+                "[daemon]\nstate_dir = '/s'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n\
+                 [sources.x]\nkind = 'http'\nto = 'w'\nstream = 's'\ntopic = 't'\n\
+                 listen = '{host}:8100'\nbasic_auth = {{ username = 'u', password = 'p' }}"
+            );
+            let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
+            let finding = super::exposure(config.routed[0].http().unwrap());
+            assert_eq!(finding.is_some(), is_exposed, "{host}");
+        }
+    }
 }

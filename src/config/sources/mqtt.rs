@@ -421,7 +421,8 @@ fn prefer_dead_letters(section: &Section<'_>, delivery: &mut DeliveryPlan) {
     let admission = section.table_or_empty("routing").table_or_empty("admission");
     if !admission.has("on_admission_failure") {
         routing.admission.on_failure = OnAdmissionFailure::DeadLetter;
-        let note = "if set, it also applies at max_destinations and to an open breaker";
+        let note =
+            "if set, \"dead_letter\" also applies at max_destinations and to an open breaker";
         admission.record("on_admission_failure", Used::Implied("dead_letter".into(), note));
     }
     let holds = routing.on_missing_destination == OnMissingDestination::Error;

@@ -2,7 +2,7 @@
 //! which no message can have. That is an error if the transform hides fields, because the values
 //! would reach Iggy, and otherwise a warning.
 
-use super::fields::{Edit, FieldTransform};
+use super::fields::{Edit, FieldTransform, ObjectEdit};
 use super::route::Selector;
 use super::{Transform, path};
 use crate::config::reader::{Section, list, short, words};
@@ -20,6 +20,8 @@ pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
     // The top-level keys that the next transform sees, while they are known.
     let mut keys = record_keys(plan);
+    // The keys within `data`, if that field only wraps the row.
+    let mut wrapper_keys = wraps_row(plan).then(|| vec!["data"]);
     let mut previous: Option<&Transform> = None;
     for transform in &plan.delivery.transforms {
         let Some(table) = tables.peek_table(transform.name()) else { continue };
@@ -28,7 +30,13 @@ pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
             _ => warn_of_selectors(&table, transform, plan),
         }
         if let Some(known) = &keys {
-            check_record_keys(&table, transform, known, plan.delivery.dialect);
+            check_record_keys(
+                &table,
+                transform,
+                known,
+                wrapper_keys.as_deref(),
+                plan.delivery.dialect,
+            );
         }
         match transform {
             Transform::Split(_)
@@ -37,10 +45,11 @@ pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
                 edit: Edit::Object(edit) | Edit::Objects(edit),
                 ..
             }) => {
-                let nested = edit.nested.iter().filter(|it| it.edit.assigns()).map(|it| &*it.key);
-                let set = edit.assignments.iter().map(|it| &*it.key).chain(nested);
                 if let Some(known) = &mut keys {
-                    known.extend(set);
+                    known.extend(assigned_keys(edit));
+                }
+                if let (Some(known), Some(inner)) = (&mut wrapper_keys, edit_of_data(edit)) {
+                    known.extend(assigned_keys(inner));
                 }
             }
             _ => {}
@@ -61,41 +70,84 @@ pub(in crate::config) fn record_keys(plan: &RoutedPlan) -> Option<Vec<&'static s
     })
 }
 
-/// Reports a transform that looks for a field which is not among the `known` keys of the record.
-fn check_record_keys(table: &Section<'_>, transform: &Transform, known: &[&str], dialect: Dialect) {
+/// Without metadata, Iggy's format has the row in `data.data`.
+fn wraps_row(plan: &RoutedPlan) -> bool {
+    plan.rows().is_some_and(|rows| rows.dialect == Dialect::Iggy && !rows.include_metadata)
+}
+
+/// The keys that `edit` may add to its object.
+fn assigned_keys(edit: &ObjectEdit) -> impl Iterator<Item = &str> {
+    let nested = edit.nested.iter().filter(|it| it.edit.assigns()).map(|it| it.key.as_str());
+    edit.assignments.iter().map(|it| it.key.as_str()).chain(nested)
+}
+
+/// What `edit` does within the field `data` of the record.
+fn edit_of_data(edit: &ObjectEdit) -> Option<&ObjectEdit> {
+    edit.nested.iter().find(|it| it.key == "data").map(|it| &it.edit)
+}
+
+/// Reports a transform that looks for a field which is not among the `known` keys of the record,
+/// or which hides a field of `data` that is not among the `wrapper_keys`.
+fn check_record_keys(
+    table: &Section<'_>,
+    transform: &Transform,
+    known: &[&str],
+    wrapper_keys: Option<&[&str]>,
+    dialect: Dialect,
+) {
     let advice = match transform {
         _ if dialect == Dialect::Debezium => "the columns are under after and before",
+        _ if wrapper_keys.is_some() => {
+            "the columns are under data.data: write the path \"data.data.<column>\""
+        }
         Transform::Fields(_) => {
             "the columns are under data: write the path \"data.<column>\", set \
              envelope = \"flat\", or unwrap data first"
         }
         _ => "the columns are under data: write \"data.<column>\"",
     };
-    let expected = format!("one of {}", list(known));
     let (key, names) = named_fields(table, transform);
-    if let Some(missing) = missing_hidden_key(transform, known) {
-        let seen = format!("it can never match, because the record envelope has no key {missing}");
-        let or_add = match transform.is_removal() {
-            true => "",
-            false => "; to append a field, use add_fields",
+    let refuse_missing = |object: &str, edit: Option<&ObjectEdit>, keys: &[&str]| {
+        let is_removal = transform.is_removal();
+        let Some(missing) = edit.and_then(|it| missing_hidden_key(it, is_removal, keys)) else {
+            return false;
         };
-        table.fail(key, words(seen, expected, format!("{advice}{or_add}")));
-    } else if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        let seen = format!("it can never match, because {object} has no key {missing}");
+        let or_add = if is_removal { "" } else { "; to append a field, use add_fields" };
+        table.fail(key, words(seen, format!("one of {}", list(keys)), format!("{advice}{or_add}")));
+        true
+    };
+    let edit = hiding_edit(transform);
+    let in_data = edit.and_then(edit_of_data);
+    let is_refused = refuse_missing("the record envelope", edit, known)
+        || wrapper_keys.is_some_and(|keys| refuse_missing("the field data", in_data, keys));
+    if !is_refused && let Some(name) = names.iter().find(|name| !known.contains(name)) {
         let seen = format!("the record envelope has no key {:?}", short(name));
-        table.warn(key, words(seen, expected, advice));
+        table.warn(key, words(seen, format!("one of {}", list(known)), advice));
     }
 }
 
-/// Describes the first top-level key by which `transform` hides fields, and which is not `known`.
-fn missing_hidden_key(transform: &Transform, known: &[&str]) -> Option<String> {
+/// The edit of `transform`, if it hides fields.
+fn hiding_edit(transform: &Transform) -> Option<&ObjectEdit> {
     let Transform::Fields(FieldTransform { edit, hides: true, .. }) = transform else {
         return None;
     };
     let (Edit::Object(edit) | Edit::Objects(edit)) = edit else { return None };
+    Some(edit)
+}
+
+/// Whether `edit` also applies `name` as a path, whose first key is then among its nested edits.
+fn is_also_path(edit: &ObjectEdit, name: &str) -> bool {
+    name.split_once('.').is_some_and(|(first, _)| edit.nested.iter().any(|it| it.key == first))
+}
+
+/// Describes the first key by which `edit` hides fields of its object, and which is not `known`.
+fn missing_hidden_key(edit: &ObjectEdit, is_removal: bool, known: &[&str]) -> Option<String> {
     let masked = edit.assignments.iter().filter(|it| it.masks()).map(|it| &it.key);
-    let nested = edit.nested.iter().filter(|it| transform.is_removal() || it.edit.masks());
+    let literal = masked.chain(&edit.deleted).filter(|name| !is_also_path(edit, name));
+    let nested = edit.nested.iter().filter(|it| is_removal || it.edit.masks());
     let kept = edit.filter.iter().flat_map(|filter| &filter.keep_fields);
-    let mut names = masked.chain(&edit.deleted).chain(kept).chain(nested.map(|it| &it.key));
+    let mut names = literal.chain(kept).chain(nested.map(|it| &it.key));
     if let Some(name) = names.find(|name| !known.contains(&name.as_str())) {
         return Some(format!("{:?}", short(name)));
     }

@@ -319,3 +319,21 @@ fn only_generated_messages_may_go_to_a_volatile_topic_by_default() {
     plan(&format!("{CAPTURE}{volatile}require_durable = 'warn'"));
     assert_eq!(plan(BOUND).require_durable, crate::config::RequireDurable::Off);
 }
+
+#[test]
+fn a_name_with_a_dot_is_checked_as_a_path_of_the_record() {
+    let delete =
+        |name: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.fields = ['{name}']");
+    plan(&delete("data.email"));
+    assert_one_error(&delete("after.email"), "has no key \"after\"");
+}
+
+#[test]
+fn a_column_of_iggys_envelope_without_metadata_is_hidden_under_data_data() {
+    let source = format!("{CAPTURE}{BOUND}envelope = 'iggy'\ninclude_metadata = false\n");
+    let delete = |path: &str| format!("{source}transforms.delete_fields.paths = ['{path}']");
+    plan(&delete("data.data.email"));
+    for path in ["email", "data.email"] {
+        assert_one_error(&delete(path), "data.data.<column>");
+    }
+}

@@ -27,7 +27,8 @@ pub(super) struct FieldEditor<'s> {
     pub message_id_and_origin_us: (u128, u64),
     /// The size of the original payload, in bytes, against which growth is limited.
     pub original_payload_len: usize,
-    /// Whether the transform removes or masks fields.
+    /// Whether the transform removes or masks fields, and refuses what it cannot read. Only then
+    /// is JSON in a string an error, because under `"pass"` an error would leave every field.
     pub hides: bool,
 }
 

@@ -433,7 +433,7 @@ fn apply_field_transform(
         spare_object_buffers: &mut scratch.spare_object_buffers,
         message_id_and_origin_us: identity,
         original_payload_len: payload.len(),
-        hides: transform.hides,
+        hides: transform.hides && transform.refuses,
     };
     let change = editor.edit_payload(&transform.edit, payload, &mut out);
     if change == Ok(ValueChange::Replace) {

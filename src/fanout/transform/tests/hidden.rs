@@ -83,3 +83,10 @@ fn a_column_that_is_hidden_in_the_new_row_is_hidden_in_the_old_row() {
     let delete = record("null", r#"{"doc":{"card":7}}"#);
     assert_eq!(captured(unwrap, &delete), record("null", r#"{"doc":{}}"#));
 }
+
+#[test]
+fn json_in_a_string_that_may_pass_does_not_keep_the_other_fields() {
+    let lines = "delete_fields = { fields = ['password', 'request.id'], on_unreadable = 'pass' }";
+    let payload = r#"{"password":"x","request":"{\"a\":1}"}"#;
+    assert_eq!(Rig::new(lines).edit(payload), r#"{"request":"{\"a\":1}"}"#);
+}
