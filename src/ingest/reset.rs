@@ -202,6 +202,15 @@ mod tests {
     }
 
     #[test]
+    fn the_format_of_an_mqtt_session_is_frozen() {
+        let position = ForgottenPosition::MqttSession("id".into());
+        let record = ResetRecord { position, shown: "p".into(), gap: None };
+        let golden = include_bytes!("../../tests/golden/state/v1.reset_mqtt");
+        assert_eq!(postcard::to_allocvec(&record).unwrap(), golden);
+        assert_eq!(ResetRecord::decode(&record.encode(0)), record);
+    }
+
+    #[test]
     fn the_format_is_frozen() {
         let lineage = vec![GuardedName { schema: "s".into(), name: "t".into() }];
         let columns = vec![GuardedColumn { name: "ssn".into(), number: 2, is_sent: false }];

@@ -124,7 +124,7 @@ impl CaptureState {
     }
 
     /// Whether the entry has a position. One without is a *claim*: it only records that the capture
-    /// was about to create the slot in this cluster.
+    /// was about to create the slot in this cluster. A withdrawn claim has the `system_id` 0.
     pub fn has_position(&self) -> bool {
         self.end_lsn != 0
     }

@@ -135,7 +135,7 @@ impl Inbox {
                 if cx.batch.drop_unread_by_rule(route, message) {
                     return Ok(());
                 }
-                skip_or_hold(cx, route, message, defect, plan.max_packet_bytes)?
+                skip_or_hold(cx, route, message, defect, plan)?
             }
         };
         self.skipped += 1;
@@ -184,15 +184,17 @@ impl Inbox {
 
 /// Handles a message whose payload was not read, and returns the words for the log if it is
 /// skipped. A dead letter would lack the payload, so only the policy `"drop"` lets the source
-/// acknowledge such a message. The broker keeps no message of QoS 0, which a stop cannot save.
+/// acknowledge such a message. A stop cannot save a message that the broker does not keep, which is
+/// the case at QoS 0 and under `clean_start`.
 #[cold]
 fn skip_or_hold(
     cx: &mut SourceCtx<'_>,
     route: &BoundRoute,
     message: Received<'_>,
     defect: &Defect,
-    max_packet_bytes: usize,
+    plan: &MqttPlan,
 ) -> Result<String, SourceError> {
+    let max_packet_bytes = plan.max_packet_bytes;
     let name = message.describe();
     let (reason, code, seen) = match defect {
         Defect::TooLarge(size) => {
@@ -204,7 +206,8 @@ fn skip_or_hold(
         }
     };
     let seen = format!("{code}: {name} {seen}");
-    if message.publish.qos > 0 && !cx.batch.drops_unreadable() {
+    let is_kept_by_broker = message.publish.qos > 0 && !plan.clean_start;
+    if is_kept_by_broker && !cx.batch.drops_unreadable() {
         return Err(SourceError::BadMessage(reason, seen));
     }
     let is_counted_by_admission = match defect {

@@ -111,10 +111,12 @@ impl RowCountAudit {
         }
         let missed = cursor.handle_count(rows);
         if missed > 0 && is_ordered {
-            cx.warn(format!(
+            let text = format!(
                 "rows_reread: {missed} rows of {table} appeared behind the cursor, so the last \
                  {rows} rows are sent again; a longer look_back avoids such duplicates"
-            ));
+            );
+            cx.warn(text.clone());
+            cx.request(Action::CountError(text));
             return CountVerdict::Reread;
         }
         if missed > 0 {

@@ -63,7 +63,7 @@ pub(crate) fn query(plan: &PollPlan, table: &TableName) -> String {
          {MAY_READ_WAL} AS may_read_wal, {DEFINITION} AS definition, \
          a.attnum, a.attname, a.atttypid, a.attcollation, a.attnotnull, \
          greatest(a.atttypmod, t.typtypmod) AS atttypmod, \
-         format_type(a.atttypid, a.atttypmod) AS sql_type, \
+         format_type(a.atttypid, a.atttypmod) AS sql_type, a.attgenerated <> '' AS is_generated, \
          nullif(n.nspname, 'pg_catalog') AS type_schema, b.typname, b.typcategory, \
          (SELECT array_position(i.indkey[0:i.indnkeyatts - 1], a.attnum) FROM pg_index i \
           WHERE i.indrelid = c.oid AND i.indisprimary) AS key_position, \
@@ -256,6 +256,25 @@ impl PolledLayout {
     /// An index begins with the tracking column.
     pub fn is_indexed(&self) -> bool {
         self.tracking().get("is_unique").is_some()
+    }
+
+    /// Whether `column` is left out because it is generated, and so may reveal an excluded column
+    /// of its table. It is sent if the configuration names it or needs it.
+    pub fn leaves_out(&self, plan: &PollPlan, column: &CatalogColumn) -> bool {
+        if !column.is("is_generated") || self.columns.iter().all(|it| self.filter.sends(it.name()))
+        {
+            return false;
+        }
+        let name = column.name();
+        let lists = plan.columns.lists.iter().filter(|it| it.is_include && it.covers(&self.table));
+        let is_needed = lists.flat_map(|list| &list.columns).any(|it| it == name)
+            || self.primary_key.iter().any(|it| it == name)
+            || plan.has_iggy_envelope
+            || plan.custom_query.is_some()
+            || plan.columns.is_label(name)
+            || plan.routing_columns.iter().any(|it| it == name)
+            || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);
+        !is_needed
     }
 
     /// The leading columns of a page, which are not part of the message.

@@ -253,8 +253,8 @@ fn write_labelled(
     written
 }
 
-/// Describes the result as logical replication describes the table: a domain keeps its own OID, and
-/// a generated column is left out, unless the configuration needs it.
+/// Describes the result as logical replication describes the table: a domain keeps its own OID. A
+/// generated column is sent, unless it may reveal an excluded column.
 fn relation(
     plan: &PollPlan,
     layout: &PolledLayout,
@@ -276,7 +276,9 @@ fn relation(
         let key = layout.primary_key.iter().any(|column| column == name);
         // The column may have been renamed since the table was described.
         let was = known.filter(|_| plan.custom_query.is_none()).map_or(name, |it| it.name());
-        let keeps = layout.filter.sends(name) && layout.filter.sends(was);
+        let keeps = layout.filter.sends(name)
+            && layout.filter.sends(was)
+            && !known.is_some_and(|column| layout.leaves_out(plan, column));
         drafts.extend(keeps.then_some(ColumnDraft { name, type_oid, key }));
         is_kept.push(keeps);
     }

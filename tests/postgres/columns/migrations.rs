@@ -117,6 +117,17 @@ fn polling_sends_a_generated_column() {
 }
 
 #[test]
+fn polling_leaves_out_the_generated_columns_of_a_table_with_an_excluded_column() {
+    let sql = format!(
+        "{USERS}; alter table users add derived text generated always as (ssn) stored; \
+         insert into users values (1, '{SECRET}', 'a')"
+    );
+    let stage = stage("postgres_poll", &sql, &format!("tables = ['users']\n{BOUND}{EXCLUDED}"));
+    let _daemon = start(&stage);
+    assert_eq!(row(&stage, "public.users", 1), json!({"id": 1, "name": "a"}));
+}
+
+#[test]
 fn polling_notices_a_rename_while_it_was_stopped() {
     let sql = format!("{USERS}; insert into users values (1, '{SECRET}', 'a')");
     let stage = stage("postgres_poll", &sql, &format!("tables = ['users']\n{BOUND}{EXCLUDED}"));

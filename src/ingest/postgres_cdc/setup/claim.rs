@@ -4,7 +4,8 @@
 //! the slot of the original. Reading it would consume the changes that the original has not read.
 //!
 //! A slot exists before its first position can be saved. A capture therefore saves a *claim* before
-//! it creates the slot, and so recognizes the slot after a crash between the two steps.
+//! it creates the slot, and so recognizes the slot after a crash between the two steps. If the
+//! server refuses the creation, the capture withdraws the claim by saving the system identifier 0.
 
 use super::SetupSettings;
 use crate::config::{CaptureSettings, Risk};
@@ -33,8 +34,8 @@ impl SlotOwnership {
         match saved {
             _ if plan.may_adopt_slot || was_reset => SlotOwnership::Own,
             Some(entry) if entry.has_position() => SlotOwnership::Own,
-            Some(claim) => SlotOwnership::ClaimedIn(claim.system_id),
-            None => SlotOwnership::Unproven,
+            Some(claim) if claim.system_id != 0 => SlotOwnership::ClaimedIn(claim.system_id),
+            Some(_) | None => SlotOwnership::Unproven,
         }
     }
 }
@@ -62,4 +63,46 @@ pub(super) fn foreign_slot(options: &SetupSettings, system_id: u64) -> Option<Fi
     let fix = Fix::setting(separate).or(Fix::setting(adopt)).or(risk.acceptance());
     let wanted = "a slot that this source has created, or that `slot` names";
     Some(Finding::refusal(risk.code(), found, wanted, fix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, SystemSecrets};
+    use crate::statefile::{StateFile, decode};
+
+    #[test]
+    fn a_saved_claim_counts_until_it_is_withdrawn() {
+        let text = "[daemon]\nstate_dir = '/tmp/unused'\n\
+                    [clusters.w]\naddresses = ['localhost:1']\ntoken = 't'\n\
+                    [sources.s]\nkind = 'postgres_cdc'\nto = 'w'\nstream = 's'\ntopic = 't'\n\
+                    connection = 'host=/run user=u'\ntables = ['s.t']";
+        let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
+        let plan = config.routed[0].capture().unwrap();
+        for (system_id, expected) in
+            [(7, SlotOwnership::ClaimedIn(7)), (0, SlotOwnership::Unproven)]
+        {
+            let claim = CaptureState {
+                slot: "slot".into(),
+                database: "shop".into(),
+                decoder: "pgoutput".into(),
+                system_id,
+                timeline: 1,
+                ..CaptureState::default()
+            };
+            let file = StateFile {
+                source: "s".into(),
+                shard: 0,
+                generation: 1,
+                saved_at: 1,
+                feeds: Vec::new(),
+                captures: vec![claim],
+                opaque_entries: Vec::new(),
+                snapshots: Vec::new(),
+            };
+            let read = decode(&file.encode(), "s.0.state").unwrap();
+            assert_eq!(read, file);
+            assert_eq!(SlotOwnership::of(plan, read.captures.first(), false), expected);
+        }
+    }
 }

@@ -288,6 +288,9 @@ impl PostgresCdc {
             }
             Step::Refused(finding) => {
                 self.awaited_tables = setup.take_awaited();
+                if self.capture_stream.saved_slot_state.withdraw_claim(&finding) {
+                    cx.request(Action::SaveNow);
+                }
                 return Err(refused(*finding));
             }
             // Set-up returns this step only for `tidegate check`, never for a running source.

@@ -200,6 +200,15 @@ impl SavedReplicationSlot {
         self.capture_state.timeline = timeline;
     }
 
+    /// Withdraws the claim if `refusal` says that the slot could not be created, because a slot that
+    /// appears later is then another daemon's. Returns whether the entry has changed. The timeline
+    /// stays, because an entry without one cannot be saved.
+    pub fn withdraw_claim(&mut self, refusal: &Finding) -> bool {
+        matches!(refusal.code, "made_meanwhile" | "slots_exhausted" | "privilege_missing")
+            && self.needs_claim()
+            && std::mem::take(&mut self.capture_state.system_id) != 0
+    }
+
     pub fn setup_options(&self) -> SetupSettings {
         let CaptureState { system_id, timeline, end_lsn, .. } = self.capture_state;
         SetupSettings {
