@@ -69,7 +69,8 @@ pub(super) fn foreign_slot(options: &SetupSettings, system_id: u64) -> Option<Fi
 mod tests {
     use super::*;
     use crate::config::{Config, SystemSecrets};
-    use crate::statefile::{StateFile, decode};
+    use crate::statefile::StateFile;
+    use crate::statefile::format::decode;
 
     #[test]
     fn a_saved_claim_counts_until_it_is_withdrawn() {

@@ -200,9 +200,9 @@ impl SavedReplicationSlot {
         self.capture_state.timeline = timeline;
     }
 
-    /// Withdraws the claim if `refusal` says that the slot could not be created, because a slot that
-    /// appears later is then another daemon's. Returns whether the entry has changed. The timeline
-    /// stays, because an entry without one cannot be saved.
+    /// Withdraws the claim if `refusal` says that the slot could not be created, because a slot
+    /// that appears later is then another daemon's. Returns whether the entry has changed. The
+    /// timeline stays, because an entry without one cannot be saved.
     pub fn withdraw_claim(&mut self, refusal: &Finding) -> bool {
         matches!(refusal.code, "made_meanwhile" | "slots_exhausted" | "privilege_missing")
             && self.needs_claim()
