@@ -44,7 +44,10 @@ fn plan(text: &str) -> String {
     let config = Config::parse(text, "t.toml", &Echo).unwrap_or_else(|it| panic!("{it}\n{text}"));
     let text = format!("{:#?}", Config { warnings: Vec::new(), ..config });
     // The output names the default slot and client id, and a file that names one may adopt it.
-    Regex::new(r"line: \d+|(may_adopt_slot|adopts_any_session): \w+").unwrap().replace_all(&text, "").into_owned()
+    Regex::new(r"line: \d+|(may_adopt_slot|adopts_any_session): \w+")
+        .unwrap()
+        .replace_all(&text, "")
+        .into_owned()
 }
 
 /// An occurrence of a described table in [`EVERY_TABLE`].

@@ -51,11 +51,13 @@ impl PartitionKeyRule {
         let indexes: Vec<usize> = keys.map(|(index, _)| index).collect();
         // A dead letter records the hash of its key, from which a hidden value could be guessed.
         let is_hidden = |index: &usize| hides_column(&plan.transforms, columns[*index].0);
+        // With REPLICA IDENTITY FULL and no primary key, every UPDATE would change the key.
+        let is_whole_row = indexes.len() > 1 && indexes.len() == columns.len();
         match plan.routing.partition_by {
             PartitionBy::Balanced => PartitionKeyRule::None,
             PartitionBy::Identity => PartitionKeyRule::Identity(indexes),
             PartitionBy::Auto | PartitionBy::Table if indexes.is_empty() => PartitionKeyRule::None,
-            PartitionBy::Auto if !indexes.iter().any(is_hidden) => {
+            PartitionBy::Auto if !is_whole_row && !indexes.iter().any(is_hidden) => {
                 PartitionKeyRule::Identity(indexes)
             }
             PartitionBy::Auto | PartitionBy::Table => {

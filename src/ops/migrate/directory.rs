@@ -124,7 +124,7 @@ impl MigrationDir {
         settings: &MigrationSettings,
     ) -> Result<ConfigFile, CommandError> {
         let path = self.config_file();
-        let saved = path.exists().then(|| self.read_saved()).transpose()?;
+        let saved = path.exists().then(|| self.read_saved(settings)).transpose()?;
         let mut table = match &saved {
             Some((table, _)) => table.clone(),
             None if settings.from.is_some() && settings.to.is_some() => first_table()?,
@@ -149,10 +149,18 @@ impl MigrationDir {
         Ok(ConfigFile { config, new_text: is_changed.then_some(text) })
     }
 
-    fn read_saved(&self) -> Result<(Table, Config), CommandError> {
+    fn read_saved(&self, settings: &MigrationSettings) -> Result<(Table, Config), CommandError> {
         let path = self.config_file();
-        let config = Config::load(&path).map_err(CommandError::Config)?;
         let text = config::read_config(&path).map_err(CommandError::Config)?;
+        // The saved file may have the risk that the command line accepts only now.
+        let config = match (text.expose().parse::<Table>(), settings.accepted_risk.clone()) {
+            (Ok(mut table), accepted_risk @ Some(_)) => {
+                MigrationSettings { accepted_risk, ..Default::default() }.apply(&mut table);
+                Config::load_text(&path, &table.to_string())
+            }
+            _ => Config::load(&path),
+        };
+        let config = config.map_err(CommandError::Config)?;
         mirror(&config)?;
         let changed = |_| (Exit::Usage, format!("{} has just changed; try again", path.display()));
         Ok((text.expose().parse().map_err(changed)?, config))
