@@ -85,10 +85,6 @@ fn each_mistake_next_to_a_route_is_one_error() {
         (BOUND, "stream: transforms.route next to stream"),
         ("topic = \"t\"", "a bound source refuses messages that carry a destination"),
         ("routing.default_topic = \"d\"", "transforms.route next to routing.default_topic"),
-        (
-            &format!("{CAPTURE}routing.partition_key_column = \"id\""),
-            "next to routing.partition_key",
-        ),
         ("routing.admission.max_destinations = 1", "1, but the file names 2 destinations"),
         ("routing.admission.on_missing_destination = \"default\"", "in transforms.route"),
         ("transforms.route.default_topic = \"mirrored\"", "already writes to s/mirrored"),

@@ -10,7 +10,7 @@ use super::quick::QuickRules;
 use super::{AdmissionVerdict, BoundRoute, RouteError, WRITTEN_RULES, admit_destination};
 use crate::batch::TopicName;
 use crate::config::rules::{Rule, RuleOrigin, RuleValue, TemplatePiece};
-use crate::config::{DeliveryPlan, KeyEncoding, TableName};
+use crate::config::{DeliveryPlan, KeyEncoding, PartitionBy, TableName};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::naming::{BoundTable, RoutingColumn, Stripped, is_blank};
 use crate::fanout::rules::{RuleList, RuleMatcher};
@@ -226,7 +226,9 @@ impl RouteBinder {
             None => PartitionKeyRule::of_table(&self.plan, (schema, name), columns),
         };
         let column_of = |value: &RuleValue| index_of(value.name.column()?).map(RoutingColumn::new);
-        let key_columns = key.key_column_indexes().iter();
+        // The default key is the row's own, which the description of a row has already.
+        let is_chosen = key_column.is_some() || routing.partition_by != PartitionBy::Auto;
+        let key_columns = key.key_column_indexes().iter().filter(|_| is_chosen);
         let bound = BoundTable {
             name: (!name.is_empty()).then_some(TableName { schema: table.0, name: table.1 }),
             columns: set.values().iter().map(column_of).collect(),

@@ -143,7 +143,7 @@ fn golden() -> Checkpoint {
 #[test]
 fn an_unreadable_message_is_skipped_and_counted_if_the_broker_keeps_no_session() {
     for defect in [Defect::TooLarge(2 << 20), Defect::Malformed("a property".into())] {
-        let mut rig = Rig::new("clean_start = true", None);
+        let mut rig = Rig::new("clean_start = true\nclient_id = 'c'", None);
         rig.connect(false);
         let publish = Publish { id: 1, qos: 1, defect: Some(defect.into()), ..Publish::default() };
         rig.offer(1, publish);

@@ -11,8 +11,8 @@
 //! ```
 //! The order of the fields must never change. A column whose value is not known is left out, and
 //! never written as null. That applies to an unchanged TOAST value, which is named in `unchanged`,
-//! and to the other columns of an old row of which the server sent only the key. The part that all rows of
-//! a transaction, table and operation share is written once, and copied into the output buffer.
+//! and to the other columns of an old row of which the server sent only the key. What the rows of
+//! one transaction, table and operation share is written once, and copied into the output buffer.
 
 mod column;
 mod debezium;

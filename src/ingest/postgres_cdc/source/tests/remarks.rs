@@ -33,7 +33,7 @@ fn a_remark_of_set_up_is_made_once_and_again_when_it_is_news() {
 #[test]
 fn a_table_without_columns_has_lost_no_identity_if_its_rows_are_named_whole() {
     for (identity, is_told) in [(b'd', true), (b'f', false)] {
-        let mut world = World::streaming(&plan("shop", ""));
+        let mut world = World::streaming(&plan("shop", "routing.partition_by = 'balanced'"));
         let table =
             wire::data(Lsn(0), &wire::relation(None, OID, "public", "orders", identity, &[]));
         let row = wire::data(Lsn(0), &wire::insert(None, OID, &[]));
