@@ -38,7 +38,7 @@ jobs:
       - name: Install Rust
         run: |
           curl --proto '=https' -fsS -o /tmp/rustup.sh https://sh.rustup.rs
-          sh /tmp/rustup.sh -y --default-toolchain 1.95.0 --profile minimal --component llvm-tools
+          sh /tmp/rustup.sh -y --default-toolchain 1.100.1 --profile minimal --component llvm-tools
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
       - run: scripts/package
       - uses: actions/upload-artifact@v4

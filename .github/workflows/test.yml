@@ -14,8 +14,8 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
-      - run: rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile minimal --component clippy,rustfmt
+      - run: rustup default 1.100.1
       # A skipped test fails the run, so the runner needs micromamba for Postgres 18, and user
       # namespaces for the benchmarks' link.
       - uses: mamba-org/setup-micromamba@v2

@@ -108,8 +108,7 @@ pub(super) fn withhold(report: &mut Value) {
     withhold_in_field(Field { parent: "", name: "" }, report);
 }
 
-/// The field `name` of the object in the field `parent`. Keep the two in one value: as arguments of
-/// the recursive function below, Rust 1.95 passes a wrong `parent` when it optimizes.
+/// The field `name` of the object in the field `parent`.
 #[derive(Clone, Copy)]
 struct Field<'a> {
     parent: &'a str,

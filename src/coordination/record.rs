@@ -62,8 +62,8 @@ impl Record {
         };
         let images = [control, file];
         let parts = images.each_ref().map(|it| it.as_deref().map(format::without_padding));
-        let mut bytes = postcard::to_allocvec(&(VERSION, parts))
-            .expect("serializing into memory does not fail");
+        let mut bytes =
+            postcard::to_vec(&(VERSION, parts)).expect("serializing into memory does not fail");
         bytes.extend_from_slice(acks.as_deref().map(format::without_padding).unwrap_or_default());
         bytes.into()
     }

@@ -55,7 +55,7 @@ pub(super) fn plugin(data: &[u8]) -> bool {
         }
         _ => {}
     }
-    let encoded = postcard::to_allocvec(&reply).expect("postcard");
+    let encoded = postcard::to_vec(&reply).expect("postcard");
     assert_eq!(wire::reply(&encoded), Ok(reply));
     true
 }

@@ -88,7 +88,7 @@ fn record(data: &[u8]) -> bool {
         assert_eq!(Record::decode(&unit, &record.encode()), Ok(record));
         true
     };
-    is_read(&postcard::to_allocvec(&(version, parts)).expect("postcard"));
+    is_read(&postcard::to_vec(&(version, parts)).expect("postcard"));
     is_read(data)
 }
 

@@ -88,7 +88,7 @@ impl ResetRecord {
             }
         };
         let fits = |position: &ForgottenPosition| {
-            postcard::to_allocvec(position).is_ok_and(|bytes| bytes.len() <= MAX_POSITION_BYTES)
+            postcard::to_vec(position).is_ok_and(|bytes| bytes.len() <= MAX_POSITION_BYTES)
         };
         shown.truncate(shown.floor_char_boundary(MAX_SHOWN_BYTES));
         ResetRecord { position: position.filter(fits).unwrap_or_default(), shown, gap: None }
@@ -206,7 +206,7 @@ mod tests {
         let position = ForgottenPosition::MqttSession("id".into());
         let record = ResetRecord { position, shown: "p".into(), gap: None };
         let golden = include_bytes!("../../tests/golden/state/v1.reset_mqtt");
-        assert_eq!(postcard::to_allocvec(&record).unwrap(), golden);
+        assert_eq!(postcard::to_vec(&record).unwrap(), golden);
         assert_eq!(ResetRecord::decode(&record.encode(0)), record);
     }
 
@@ -228,7 +228,7 @@ mod tests {
             gap: Some("g".into()),
         });
         let golden = include_bytes!("../../tests/golden/state/v1.reset");
-        assert_eq!(postcard::to_allocvec(&records).unwrap(), golden);
+        assert_eq!(postcard::to_vec(&records).unwrap(), golden);
         assert!(records.iter().all(|record| ResetRecord::decode(&record.encode(0)) == *record));
     }
 }

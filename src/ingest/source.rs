@@ -20,6 +20,7 @@ pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
 use crate::ingest::iggy::evidence::Evidence;
+use crate::statefile::DecodeError;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
 use crate::status::problem::Problem;
 use crate::status::reason::Reason;
@@ -264,7 +265,7 @@ pub(crate) enum CheckpointError {
     )]
     Scope { seen: String, expected: String },
     #[error("the saved checkpoint cannot be decoded: {0}")]
-    Damaged(#[from] postcard::Error),
+    Damaged(#[from] DecodeError),
 }
 
 /// The name and layout version under which a kind of source saves its checkpoints.
@@ -276,7 +277,7 @@ pub(crate) struct CheckpointFormat {
 impl CheckpointFormat {
     /// Encodes `state`. `display` is the position that `tidegate state show` prints.
     pub fn encode(&self, state: &impl Serialize, display: String) -> Checkpoint {
-        let bytes = postcard::to_allocvec(state).expect("a checkpoint is a plain value");
+        let bytes = postcard::to_vec(state).expect("a checkpoint is a plain value");
         let kind = self.kind.to_owned();
         let version = self.version;
         Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })

@@ -10,8 +10,6 @@ use rustix::process::{
     DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpable_behavior, setrlimit,
 };
 
-/// mimalloc's `purge_delay`, by its number in the C library.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The milliseconds after which the heap's free memory is returned to the kernel, unless large
 /// buffers need it earlier ([`super::allocator`]). With mimalloc's default of one second, a busy
 /// shard maps and zeroes the same pages again and again.
@@ -40,8 +38,7 @@ pub fn refuse_core_dumps() -> io::Result<()> {
 
 /// Makes the allocator keep free memory for `KEEP_FREE_MS`, so that later reads reuse it.
 pub fn keep_free_memory() {
-    // SAFETY: the option exists and the value fits it; no other thread runs yet, as is required.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREE_MS) };
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, KEEP_FREE_MS);
 }
 
 /// Disables transparent huge pages. A capture reuses a few megabytes, and huge pages would triple

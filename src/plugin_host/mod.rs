@@ -27,7 +27,7 @@ pub(crate) type Hello = Result<Option<u32>, String>;
 type Adapter = Box<dyn FnMut(&[u8]) -> Vec<u8>>;
 
 pub(crate) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("a plain value")
+    postcard::to_vec(value).expect("a plain value")
 }
 
 /// `body` with its length in front.

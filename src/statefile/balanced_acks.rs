@@ -220,9 +220,9 @@ impl SavedAcks {
         let no_heads: &[(u64, KnownMessage)] = &[];
         let bytes = match (saved.is_empty(), ends.is_empty(), witnesses.is_empty()) {
             (true, true, true) => return None,
-            (false, true, true) => postcard::to_allocvec(&saved),
-            (_, false, true) => postcard::to_allocvec(&(saved, ends)),
-            (_, _, false) => postcard::to_allocvec(&(saved, ends, no_heads, witnesses)),
+            (false, true, true) => postcard::to_vec(&saved),
+            (_, false, true) => postcard::to_vec(&(saved, ends)),
+            (_, _, false) => postcard::to_vec(&(saved, ends, no_heads, witnesses)),
         };
         Some(RoutedState {
             delivery: DeliveryState::default(),

@@ -27,6 +27,8 @@ pub(crate) mod snapshots;
 pub mod store;
 pub(crate) mod witness;
 
+use std::convert::Infallible;
+
 use crate::batch::{DeltaPiece, Fingerprint, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 
 pub use capture::{
@@ -34,6 +36,9 @@ pub use capture::{
     UnfinishedState,
 };
 pub(crate) use files::{OpaqueState, StateFiles};
+
+/// Why stored bytes are not the postcard encoding of a value.
+pub(crate) type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
 
 /// The mirror partitions and replication slots in one state file.
 #[derive(Clone, Debug, PartialEq)]

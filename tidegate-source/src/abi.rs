@@ -34,7 +34,7 @@ pub fn serve<S: Source>(source: &Mutex<Option<S>>, request: &[u8]) -> Vec<u8> {
     let mut source = source.lock().unwrap_or_else(PoisonError::into_inner);
     let request = postcard::from_bytes(request).map_err(|_| fatal("the request is malformed"));
     let (Ok(reply) | Err(reply)) = request.and_then(|request| answer(&mut source, request));
-    postcard::to_allocvec(&reply).expect("a reply is a plain value")
+    postcard::to_vec(&reply).expect("a reply is a plain value")
 }
 
 fn answer<S: Source>(source: &mut Option<S>, request: Request) -> Result<Reply, Reply> {
@@ -49,7 +49,7 @@ fn answer<S: Source>(source: &mut Option<S>, request: Request) -> Result<Reply, 
         (_, None) => return Err(fatal("the source is not open")),
         (Request::Poll, Some(open)) => {
             if let Some((messages, state)) = open.poll().map_err(failed)? {
-                let state = postcard::to_allocvec(&Envelope { version: S::STATE_VERSION, state });
+                let state = postcard::to_vec(&Envelope { version: S::STATE_VERSION, state });
                 let state = state.map_err(|_| fatal("postcard cannot encode the state"))?;
                 return Ok(Reply::Batch(messages, Some(state)));
             }
@@ -128,7 +128,7 @@ mod tests {
             [(r#"{"Password":271828}"#, "expected a string"), (r#""271828""#, "`Password`")]
         {
             let request = Request::Mode(json.into());
-            let request = postcard::to_allocvec(&request).unwrap();
+            let request = postcard::to_vec(&request).unwrap();
             let reply = serve::<Refusing>(&Default::default(), &request);
             let Ok(Reply::Fatal(text)) = postcard::from_bytes(&reply) else { panic!("accepted") };
             assert!(text.contains(words) && !text.contains("271828"), "{text}");

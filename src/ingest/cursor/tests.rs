@@ -101,7 +101,7 @@ impl Model {
     }
 
     fn save(&mut self) {
-        self.disk = postcard::to_allocvec(&self.cursor.save()).unwrap();
+        self.disk = postcard::to_vec(&self.cursor.save()).unwrap();
         self.durable.clone_from(&self.delivered);
     }
 

@@ -118,7 +118,7 @@ pub(super) fn sizes<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<usize> 
     let mut last = None;
     let size = |entry| {
         let saved = save((1, entry), last.replace((0, entry)));
-        postcard::to_allocvec(&saved).map_or(0, |bytes| bytes.len())
+        postcard::to_vec(&saved).map_or(0, |bytes| bytes.len())
     };
     entries.map(size).collect()
 }

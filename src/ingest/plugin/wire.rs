@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn what_iggy_would_refuse_is_refused() {
         let error = |messages, state| {
-            reply(&postcard::to_allocvec(&Reply::Batch(messages, state)).unwrap()).unwrap_err()
+            reply(&postcard::to_vec(&Reply::Batch(messages, state)).unwrap()).unwrap_err()
         };
         assert!(error(vec![sample(), Message::new("")], None).contains("message 2 has an empty"));
         assert!(error(vec![Message::new("x"); MAX_ITEMS + 1], None).contains("at most 100000"));

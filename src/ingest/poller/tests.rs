@@ -418,7 +418,7 @@ fn the_largest_journal_fits_into_a_checkpoint_and_more_ties_stop_the_source() {
         let entry = |n| Entry { value: i64::MAX - n as i64, id: n as u64, version };
         let place = Place { time: UNTIL, within: Some((u64::MAX, "x".repeat(sort_bytes))) };
         let cursor = SavedCursor::new(Some(place), (0..MAX_JOURNAL + group).map(entry).collect());
-        assert!(postcard::to_allocvec(&cursor).unwrap().len() < 1_000_000);
+        assert!(postcard::to_vec(&cursor).unwrap().len() < 1_000_000);
     }
     let keys = sql("$cursor") + "payload_column = 'v'\nmax_reply_bytes = '60MiB'";
     let error = points(&keys, &lines(&[(0, "1")]).repeat(influxdb::MAX_TIES + 1)).unwrap_err();
@@ -440,7 +440,7 @@ fn checkpoints_of_version_1_continue_without_a_gap() {
     let span = Reader::new(SQL).span();
     let page =
         Reader::new(SQL).pager.dialect.page(&span, lines(&[(7, "1")]).as_bytes(), &|_| false);
-    let tie = postcard::to_allocvec(&page.unwrap().rows[0].entry.id).unwrap();
+    let tie = postcard::to_vec(&page.unwrap().rows[0].entry.id).unwrap();
     let saved = version_1("influxdb", &[&seven[..], b"\x01", &tie, b"\x00"].concat());
     let mut influx = Reader::open(SQL, Some(&saved));
     assert!(influx.query().body.contains("00:00:06.999999999Z"));

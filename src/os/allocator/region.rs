@@ -116,8 +116,7 @@ impl Region {
         if pages == Pages::Fresh {
             self.trim(&mut arena);
             drop(arena);
-            // SAFETY: any thread may call it at any time, and it affects only free memory.
-            unsafe { libmimalloc_sys::mi_collect(true) };
+            mimalloc::collect(true);
         }
     }
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::facts::{Fact, FactKey, FactKind, TopicOffsets};
 use super::{ControlState, Recopy, Stop, TopicPair, TopicStart};
 use crate::batch::TopicName;
+use crate::statefile::DecodeError;
 use crate::statefile::format::{self, Fault, FormatError};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::time::UnixMicros;
@@ -106,7 +107,7 @@ impl Fact {
         }
     }
 
-    fn from_tagged(kind: FactKind, content: &[u8]) -> postcard::Result<Option<Fact>> {
+    fn from_tagged(kind: FactKind, content: &[u8]) -> Result<Option<Fact>, DecodeError> {
         Ok(match kind {
             FactKind::SeenTopics => Some(Fact::SeenTopics(postcard::from_bytes(content)?)),
             FactKind::Departures => Some(Fact::Departures(postcard::from_bytes(content)?)),
@@ -193,7 +194,7 @@ impl ControlState {
         ControlState::decode_body(body).map_err(|why| error(Fault::BadBody(why.to_string())))
     }
 
-    fn decode_body(body: &[u8]) -> postcard::Result<ControlState> {
+    fn decode_body(body: &[u8]) -> Result<ControlState, DecodeError> {
         let ((starts, stops), rest): (StartsAndStops, _) = postcard::take_from_bytes(body)?;
         let tagged: Vec<TaggedRecord> =
             if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
@@ -225,7 +226,7 @@ impl ControlState {
 }
 
 fn to_bytes(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("serializing into memory does not fail")
+    postcard::to_vec(value).expect("serializing into memory does not fail")
 }
 
 fn names((up, down): &TopicPair) -> TopicPairNames {

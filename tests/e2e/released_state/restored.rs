@@ -46,7 +46,7 @@ impl Times {
     /// Replaces each time in the encodings of state files, of control files, and of names and JSON.
     fn replace(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let encodings = |time: u64| {
-            let varint = postcard::to_allocvec(&time).unwrap();
+            let varint = postcard::to_vec(&time).unwrap();
             [time.to_le_bytes().to_vec(), varint, time.to_string().into_bytes()]
         };
         for (&saved, &new) in &self.0 {
