@@ -126,6 +126,9 @@ pub(super) struct RuleReport {
     pub rule: usize,
     action: String,
     pub messages: u64,
+    /// The messages that it could not read, by the cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    undecided: BTreeMap<&'static str, u64>,
 }
 
 impl RuleReport {
@@ -134,6 +137,7 @@ impl RuleReport {
             rule: index + 1,
             action: rule.action(),
             messages: shown.outcomes.of_rule(index),
+            undecided: shown.outcomes.undecided_of_rule(index).collect(),
         })
     }
 }

@@ -16,6 +16,7 @@
 
 pub(crate) mod access;
 mod admin;
+mod bounded_regex;
 pub mod budget;
 pub mod capture_plan;
 mod clusters;
@@ -34,7 +35,7 @@ mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
 mod login_files;
-mod number;
+pub(crate) mod number;
 pub mod plan;
 pub mod postgres;
 pub(crate) mod reader;

@@ -9,7 +9,7 @@
 //! Apply a default with [`Section::or`] or a method built on it, so that `config show` can print
 //! it.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::{Cell, LazyCell, RefCell};
 use std::ops::{Range, RangeInclusive};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -40,6 +40,7 @@ pub(crate) struct Document<'d> {
     has_risk_flag: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
+    regex_bytes: Cell<usize>,
     pub(super) record: RecordedKeys,
     pub(super) directions: Option<Directions<'d>>,
 }
@@ -95,6 +96,7 @@ impl<'d> Document<'d> {
             has_risk_flag: false,
             findings,
             warnings,
+            regex_bytes: Cell::new(0),
             record,
             directions,
         }
@@ -193,6 +195,11 @@ impl<'t> Section<'t> {
     /// Whether the operator accepts a risk with `--accept-risk`, and not in this table.
     pub fn has_risk_flag(&self) -> bool {
         self.doc.has_risk_flag
+    }
+
+    /// The memory of the regular expressions that the file has had so far.
+    pub fn regex_bytes(&self) -> &Cell<usize> {
+        &self.doc.regex_bytes
     }
 
     /// Dotted path of a key of this table.

@@ -3,8 +3,10 @@
 //! A dead letter holds its payload as it was after the transforms, which may have removed the
 //! values that routed it. Its headers therefore keep those values ([`values`]), and name the
 //! settings that read them. A replay runs the present rules on those values ([`reroute`]). Only a
-//! letter that a transform refused is transformed again ([`restore`]).
+//! letter that a transform refused is transformed again ([`restore`]). A column is taken from the
+//! payload only if the letter proves its text ([`proof`]).
 
+mod proof;
 mod reroute;
 mod restore;
 #[cfg(test)]
@@ -17,7 +19,9 @@ pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
 pub(crate) use self::values::KeptValues;
 pub(super) use self::values::{fields_for_letters, letter_header_bytes};
 use super::partition::PartitionRequest;
-use super::transform::{MessageParts, TransformedMessage, encode_payload};
+use super::transform::{
+    MessageParts, TransformedMessage, UNREADABLE_PAYLOAD_REASON, encode_payload,
+};
 use super::writer::SourceMessage;
 use crate::batch::TopicName;
 use crate::config::rules::{RoutingValue, Rule, RuleOrigin, ValueTest};
@@ -45,6 +49,8 @@ pub(crate) const INVALID_PAYLOAD: &str = "invalid_payload";
 pub(crate) const WITHOUT_PAYLOAD: &str = "without_payload";
 /// The reason for a message that no rule gives a destination.
 pub(super) const NO_DESTINATION: &str = "no_destination";
+/// The reason for a message that has matched a rule with `dead_letter = true`.
+pub(crate) const SET_ASIDE: &str = "set_aside";
 /// The bytes of an unmapped value that a dead letter can record. One more than a header holds, so
 /// that a longer value is recorded as a hash, and is never taken for its beginning.
 const MAX_MATCH_BYTES: usize = 256;
@@ -56,6 +62,8 @@ pub(super) const SHARED_PARTITION: PartitionRequest = PartitionRequest::Hash(0);
 pub(super) enum LetterReason {
     Refused(Reason),
     NoDestination,
+    SetAside,
+    Unreadable,
 }
 
 impl LetterReason {
@@ -63,6 +71,8 @@ impl LetterReason {
         match self {
             LetterReason::Refused(reason) => reason.as_str(),
             LetterReason::NoDestination => NO_DESTINATION,
+            LetterReason::SetAside => SET_ASIDE,
+            LetterReason::Unreadable => UNREADABLE_PAYLOAD_REASON,
         }
     }
 }
@@ -151,6 +161,8 @@ pub(super) fn write_origin(
         }
         values::write_values(out, message);
     }
+    values::write_unsent(out, message);
+    proof::write(out, &message.route.table, message);
 }
 
 /// The key in the mapping of the `route` transform, if the rule stands for one.
@@ -316,7 +328,7 @@ impl<'a> DeadLetterMessage<'a> {
     /// Whether the letter has its payload, and either had no destination or was refused by a
     /// transform before `on_missing_destination` could apply to it.
     fn lacks_destination(&self) -> bool {
-        self.reason() == Some(NO_DESTINATION)
+        matches!(self.reason(), Some(NO_DESTINATION | SET_ASIDE))
             || self.is_unencoded()
             || self.untransformed_part().is_some()
     }

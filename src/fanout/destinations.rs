@@ -20,7 +20,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 pub(super) use self::places::Claims;
 use self::places::{OpenClaims, Tally};
-pub(super) use self::recent::Recent;
+use self::recent::Recent;
 use super::admission::LONGEST_NAME;
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
@@ -153,9 +153,6 @@ pub struct Destinations {
     entry_index_by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
     recent_lookup_cache: Recent<DestId>,
-    /// Set if the source has written rules and tables. The router fills this cache, but does not
-    /// own it, because a router must stay `Sync`.
-    pub(super) recent_decisions: Option<super::route::RecentDecisions>,
     breaker_plan: BreakerPlan,
     max_destinations: u32,
     tally: Tally,
@@ -170,7 +167,6 @@ impl Destinations {
             entry_index_by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
             recent_lookup_cache: Recent::new(DestId(0)),
-            recent_decisions: None,
             breaker_plan: breaker,
             max_destinations,
             tally: Tally::default(),
@@ -181,11 +177,7 @@ impl Destinations {
     /// Finds the entry for this stream and topic.
     #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        self.recent_lookup_cache.find(
-            (stream, topic),
-            |_| true,
-            || self.find_by_hash(stream, topic),
-        )
+        self.recent_lookup_cache.find((stream, topic), || self.find_by_hash(stream, topic))
     }
 
     #[inline(never)]

@@ -4,8 +4,8 @@
 
 mod steps;
 
-use super::admission::{Disposition, disposition, disposition_of_unsendable};
-use super::dead_letter::{INVALID_PAYLOAD, WITHOUT_PAYLOAD};
+use super::admission::{Disposition, disposition};
+use super::dead_letter::{INVALID_PAYLOAD, SET_ASIDE, WITHOUT_PAYLOAD};
 use super::partition::PartitionRequest;
 use super::producer::Producer;
 use super::route::{BoundRoute, Routed};
@@ -20,6 +20,8 @@ use crate::status::delivery::Reason;
 
 /// The reason of the verdict for a message that a rule drops.
 const DROPPED_BY_RULE: &str = "rule";
+/// The most undecided rules that an explanation names.
+const MAX_SHOWN_DOUBTS: usize = 8;
 
 /// The routing decision for a row, with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +101,8 @@ impl Explainer<'_> {
         let Producer { plan, router, destinations, .. } = &mut *self.producer;
         let routing = &plan.routing;
         let mut why = std::mem::take(&mut self.why);
+        let doubts = message.decisions.doubts.iter().take(MAX_SHOWN_DOUBTS);
+        why.extend(doubts.map(|doubt| message.describe_doubt(doubt)));
         let partitions = routing.topic_defaults.partitions_count;
         let mut to = None;
         let mut id = None;
@@ -106,15 +110,17 @@ impl Explainer<'_> {
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
         } else if let Some(unreadable) = message.decisions.unreadable_and_refused {
-            let policy = disposition_of_unsendable(plan, unreadable.letter_content(plan));
-            (verdict_of_policy(policy), Some(UNREADABLE_PAYLOAD_REASON))
+            (verdict_of_policy(unreadable.disposition(plan)), Some(UNREADABLE_PAYLOAD_REASON))
         } else if message.is_dropped() {
             why.extend(steps::of_rules(message));
             ("drop", Some(DROPPED_BY_RULE))
         } else {
             let intent = message.intent();
             let routed = router.admit(destinations, intent);
-            let has_destination = !matches!(routed, Routed::Unmatched(_) | Routed::Dropped(None));
+            let has_destination = !matches!(
+                routed,
+                Routed::Unmatched(_) | Routed::SetAside(_) | Routed::Dropped(None)
+            );
             to = has_destination.then(|| lossy_name(router.names(intent)));
             why.extend(steps::of_rules(message));
             id = partition(message, partitions, self.key, &mut why);
@@ -243,6 +249,7 @@ fn verdict(
             ("dead_letter", Some("no_destination"))
         }
         Routed::Unmatched(_) => ("hold", Some("no_destination")),
+        Routed::SetAside(_) => ("dead_letter", Some(SET_ASIDE)),
         Routed::DeadLetter(_, reason) => ("dead_letter", Some(reason.as_str())),
         Routed::Dropped(reason) => ("drop", Some(reason.map_or("no_destination", Reason::as_str))),
     }
@@ -274,7 +281,8 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         INVALID_PAYLOAD => "payload_column does not have the format of payload_format",
         WITHOUT_PAYLOAD => "payload_column is NULL or empty",
         "empty_array" => return "an empty array makes no message".to_owned(),
-        UNREADABLE_PAYLOAD_REASON => "a transform refuses its payload",
+        UNREADABLE_PAYLOAD_REASON => "a rule or a transform cannot read it",
+        SET_ASIDE => "the rule sets it aside",
         "cap" => "max_destinations is reached",
         _ => "nothing names a destination",
     };

@@ -50,6 +50,10 @@ pub(super) struct BoundTable {
     pub name: Option<TableName>,
     /// The column for each value of the rules, by the value's number.
     pub columns: Vec<Option<RoutingColumn>>,
+    /// The index of the column from which a field or a header comes, by the value's number.
+    pub carriers: Vec<Option<usize>>,
+    /// The columns that the payload has and no transform hides, with their names.
+    pub payload_columns: Vec<(RoutingColumn, String)>,
     /// The index and name of the columns that can choose the destination of this table's rows.
     pub destination_columns: Vec<(usize, String)>,
     /// The index and name of the columns of the source's partition key.
@@ -62,8 +66,16 @@ impl BoundTable {
         *self.columns.get(value.number)?
     }
 
+    /// Whether the value is a column that the server has not sent in this row, or comes from one.
+    #[inline]
+    pub fn is_unsent(&self, value: &RuleValue, row: &dyn Columns) -> bool {
+        let carrier = self.carriers.get(value.number).copied().flatten();
+        self.column(value).map(|it| it.index).or(carrier).is_some_and(|index| row.is_unsent(index))
+    }
+
     pub fn set_conversions(&mut self, conversion_at: impl Fn(usize) -> Option<NameConversion>) {
-        for column in self.columns.iter_mut().flatten() {
+        let of_payload = self.payload_columns.iter_mut().map(|(column, _)| column);
+        for column in self.columns.iter_mut().flatten().chain(of_payload) {
             column.conversion = conversion_at(column.index);
         }
     }
@@ -85,7 +97,8 @@ impl BoundTable {
         let mut parts: Vec<String> = Vec::new();
         for (index, name) in self.routing_columns() {
             let value = row.text(index).map(|text| format!("{:?}", shortened(text)));
-            let part = format!("{name} = {}", value.as_deref().unwrap_or("NULL or absent"));
+            let otherwise = if row.is_unsent(index) { "not sent" } else { "NULL or absent" };
+            let part = format!("{name} = {}", value.as_deref().unwrap_or(otherwise));
             if !parts.contains(&part) {
                 parts.push(part);
             }

@@ -20,7 +20,7 @@ pub use self::bound::BoundRoute;
 pub(crate) use self::bound::{Choice, Intent};
 use self::bound::{Place, Shortcut, Target};
 pub(super) use self::pinned::PinnedRoutes;
-pub(super) use self::quick::{QuickResult, RecentDecisions};
+pub(super) use self::quick::QuickResult;
 use super::admission::{Disposition, disposition, judge};
 use super::destinations::{DestId, Destinations, Standing};
 use super::partition::{self, PartitionRequest};
@@ -32,6 +32,11 @@ use crate::status::delivery::{Reason, RouteCounters};
 pub trait Columns {
     /// The text of a column; `None` for NULL and for a value the row does not carry.
     fn text(&self, index: usize) -> Option<&[u8]>;
+
+    /// Whether the table has this column, and the server has left its value out of the row.
+    fn is_unsent(&self, _index: usize) -> bool {
+        false
+    }
 
     /// The texts of two columns.
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
@@ -81,6 +86,8 @@ pub enum Routed {
     /// The row goes to the dead-letter topic, with the headers of
     /// [`super::admission::dead_letter_headers`].
     DeadLetter(DestId, Reason),
+    /// A rule sends the row to the dead-letter topic.
+    SetAside(DestId),
     /// The row is counted and discarded. `None` means that it had no destination.
     Dropped(Option<Reason>),
 }
@@ -92,6 +99,7 @@ impl Routed {
             Routed::Destination(dest, _)
             | Routed::Held(dest, ..)
             | Routed::Unmatched(dest)
+            | Routed::SetAside(dest)
             | Routed::DeadLetter(dest, _) => Some(dest),
             Routed::Dropped(_) => None,
         }
@@ -144,8 +152,6 @@ impl Router {
         let refusal =
             target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
         let reserved_dead_letter = dead_letter.zip(refusal);
-        destinations.recent_decisions =
-            (plan.has_tables && !plan.rules.written().is_empty()).then(RecentDecisions::new);
         Router {
             binder: RouteBinder::new(plan.clone(), destinations),
             plan,
@@ -225,7 +231,7 @@ impl Router {
             Target::Named(stream, topic) => return (stream, topic),
             Target::Fixed(Place::Topic(to, _)) => Some(to),
             Target::Fixed(Place::Missing) => self.plan.routing.default.as_ref(),
-            Target::Fixed(Place::Dropped) => None,
+            Target::Fixed(Place::Dropped | Place::SetAside) => None,
         };
         to.map_or((&[], &[]), |to| (to.stream.as_bytes(), to.topic.as_bytes()))
     }
@@ -241,17 +247,6 @@ impl Router {
         row: &impl Columns,
     ) -> Option<(DestId, u32)> {
         self.settled_by(&bound.shortcut, destinations, bound, row)
-    }
-
-    /// Like [`Router::settled`], for a route whose written rules read columns.
-    #[inline(always)]
-    pub(super) fn settled_by_rules(
-        &self,
-        destinations: &Destinations,
-        bound: &BoundRoute,
-        row: &impl Columns,
-    ) -> Option<QuickResult> {
-        destinations.recent_decisions.as_ref()?.settled((self, destinations), bound, row)
     }
 
     #[inline(always)]
@@ -273,7 +268,7 @@ impl Router {
                 )?
             }
         };
-        self.partition_if_healthy(destinations, dest, |count| bound.wish_among(count, row))
+        self.partition_if_healthy(destinations, dest, |count| bound.known_wish(count, row))
     }
 
     /// Like [`Router::settled`], for a message whose rules have run. `request` gives its partition
@@ -286,7 +281,7 @@ impl Router {
         request: impl FnOnce(u32) -> PartitionRequest,
     ) -> Option<(DestId, u32)> {
         let dest = intent.known_destination(destinations)?;
-        self.partition_if_healthy(destinations, dest, request)
+        self.partition_if_healthy(destinations, dest, |count| Some(request(count)))
     }
 
     #[inline(always)]
@@ -294,14 +289,14 @@ impl Router {
         &self,
         destinations: &Destinations,
         dest: DestId,
-        request: impl FnOnce(u32) -> PartitionRequest,
+        request: impl FnOnce(u32) -> Option<PartitionRequest>,
     ) -> Option<(DestId, u32)> {
         if self.refusal_if_dead_letter_only(dest).is_some() {
             return None;
         }
         let entry = destinations.at(dest);
         let count = entry.partitions().filter(|_| entry.is_live() && !entry.breaker.is_open())?;
-        match choose(request(count), Some(count), entry.turn) {
+        match choose(request(count)?, Some(count), entry.turn) {
             KeyChoice::Partition(partition) if partition < count => Some((dest, partition)),
             _ => None,
         }
@@ -319,6 +314,10 @@ impl Router {
             }
             (Target::Fixed(Place::Topic(_, verdict)), ..) => *verdict,
             (Target::Fixed(Place::Dropped), ..) => return Routed::Dropped(None),
+            (Target::Fixed(Place::SetAside), ..) => {
+                let held = || Routed::Unmatched(destinations.nowhere());
+                return self.dead_letter.map_or_else(held, Routed::SetAside);
+            }
             (Target::Fixed(Place::Missing), OnMissingDestination::Default, Some(to)) => {
                 self.counters.unmatched_default += 1;
                 admit_destination(admission, destinations, to)

@@ -14,7 +14,7 @@ use std::convert::Infallible;
 
 pub(crate) use self::list::{AdmittedMessageList, MessageListRefusal};
 pub(crate) use self::message::{PayloadDefect, SourceMessage};
-use super::admission::LetterContent;
+use super::admission::{Disposition, LetterContent};
 use super::dead_letter::{self, LetterReason};
 use super::destinations::DestId;
 use super::group::Label;
@@ -22,7 +22,7 @@ use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, PinnedRoutes, QuickResult, RouteError};
 pub(crate) use super::rules::message::MessageOrigin;
 use super::stamp::MessageStamp;
-use super::transform::TransformedMessage;
+use super::transform::{TransformDecisions, TransformedMessage};
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
@@ -382,7 +382,7 @@ impl<'a> BatchWriter<'a> {
         message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         // A defect is found first, so that the message is not also counted as refused or held.
-        if self.unreadable_policy(LetterContent::Whole).1.is_some() {
+        if self.unreadable_policy(LetterContent::Whole) == Disposition::DeadLetter {
             message.render_payload(&mut self.producer.transform_buffers)?;
         }
         let Some(place) = self.admit(message) else { return Ok(()) };
@@ -502,10 +502,30 @@ impl<'a> BatchWriter<'a> {
     }
 }
 
-/// Counts the message for the written rule that has matched it, if one has.
+/// Counts the message for the written rule that has matched it, if one has, and for those that
+/// could not read it.
 #[inline]
 fn count_rule(outcomes: &mut Outcomes, message: &TransformedMessage<'_, impl SourceMessage>) {
     if let Some(index) = message.written_rule_index() {
         outcomes.count_rule(index);
+    }
+    if !message.decisions.doubts.is_empty() {
+        count_doubts(outcomes, message);
+    }
+}
+
+#[cold]
+fn count_doubts(outcomes: &mut Outcomes, message: &TransformedMessage<'_, impl SourceMessage>) {
+    let TransformDecisions { doubts, unreadable_and_refused, .. } = &message.decisions;
+    let written = message.route.rules.matcher.set.written().len();
+    for doubt in doubts {
+        if let Some(rule) = doubt.rule.filter(|rule| *rule < written) {
+            outcomes.count_undecided(rule, doubt.cause);
+        }
+    }
+    // A refused message has an outcome of its own.
+    if let (Some(first), None) = (doubts.first(), unreadable_and_refused) {
+        let cause = || format!("{}: {}", message.describe(), message.describe_doubt(first));
+        outcomes.record((MessageOutcome::Unreadable, first.cause.as_str()), 1, cause);
     }
 }

@@ -6,6 +6,7 @@
 
 use super::advice::escape_unprintable;
 use super::losses::{Loss, LossLedger};
+use crate::config::rules::Cause;
 use crate::time::UnixMicros;
 
 /// The longest cause, before its escapes.
@@ -23,7 +24,7 @@ pub(crate) enum MessageOutcome {
     /// A configured policy discarded it.
     Dropped,
     DeadLettered,
-    /// A transform could not read it, and it was sent unchanged.
+    /// A transform could not read it and left it unchanged, or a rule could not and let it pass.
     Unreadable,
     /// No rule gave it a destination: it went to the default, or is held.
     Unmatched,
@@ -72,6 +73,11 @@ impl OutcomeCount {
         match (self.outcome, self.reason) {
             (_, "too_large") => "<raise-size-limit>",
             (MessageOutcome::DeadLettered, "unreadable") => "",
+            (MessageOutcome::DeadLettered, "set_aside") => {
+                "to deliver these messages, give them a topic in \
+                 [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
+                 dead-letters replay --config <config> --source <source>`"
+            }
             (MessageOutcome::DeadLettered, "invalid_name" | "numeric_name") => {
                 "no allowlist admits such a name, so give these messages a topic in \
                  [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
@@ -107,6 +113,8 @@ pub(crate) struct Outcomes {
     /// The messages that each written rule has matched, by its index. A rule that drops a message
     /// does what was asked, so that message has no entry.
     rule_counts: Vec<u64>,
+    /// The messages that each written rule could not read, by its index and by the cause.
+    undecided_counts: Vec<[u64; Cause::ALL.len()]>,
     now: UnixMicros,
 }
 
@@ -164,6 +172,24 @@ impl Outcomes {
         self.rule_counts.get(index).copied().unwrap_or(0)
     }
 
+    /// Counts a message that the written rule with this index could not read.
+    pub fn count_undecided(&mut self, index: usize, cause: Cause) {
+        self.undecided_counts_of(index)[cause as usize] += 1;
+    }
+
+    fn undecided_counts_of(&mut self, index: usize) -> &mut [u64; Cause::ALL.len()] {
+        if index >= self.undecided_counts.len() {
+            self.undecided_counts.resize(index + 1, [0; Cause::ALL.len()]);
+        }
+        &mut self.undecided_counts[index]
+    }
+
+    /// Each cause for which the written rule with this index was undecided, and how often.
+    pub fn undecided_of_rule(&self, index: usize) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self.undecided_counts.get(index).copied().unwrap_or_default();
+        Cause::ALL.map(Cause::as_str).into_iter().zip(counts).filter(|(_, count)| *count > 0)
+    }
+
     /// Notes that an unknown number of messages, perhaps none, may have been lost.
     pub fn suspect_loss(&mut self, reason: &'static str, cause: &str) {
         self.new_losses.record(Loss::suspected(reason, cause, self.now));
@@ -178,6 +204,11 @@ impl Outcomes {
     pub fn merge(&mut self, other: Outcomes) {
         for (index, count) in other.rule_counts.into_iter().enumerate() {
             self.add_to_rule(index, count);
+        }
+        for (index, counts) in other.undecided_counts.into_iter().enumerate() {
+            for (sum, count) in self.undecided_counts_of(index).iter_mut().zip(counts) {
+                *sum += count;
+            }
         }
         for new in other.entries {
             let entry = self.entry(new.outcome, new.reason);

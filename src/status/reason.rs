@@ -538,14 +538,18 @@ reasons! {
         if Polled "correct the row where it is stored, and <restart>",
         "drop them, which loses them: set `on_missing_destination = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
-    /// A transform [refuses a payload](transforms.md#unreadable-payloads), and the message is held.
+    /// A transform [refuses a payload](transforms.md#unreadable-payloads), or routing
+    /// [cannot read a value](routing.md#unknown-values), and the message is held.
     UNREADABLE = Degraded "unreadable",
-        "a message is held, because a transform cannot read or encode its payload" =>
+        "a message is held, because routing or a transform cannot read or encode it" =>
+        "if routing cannot read it, correct the rule, or keep such messages as dead letters: set \
+         on_admission_failure to \"dead_letter\" and name a dead_letter topic in \
+         [sources.<source>.routing.admission], and <reload>",
         "if encode refuses it, correct the Avro schema, and <reload>",
         if Polled "correct the row where it is stored, and <restart>",
         "if a field transform refuses it, send such messages with all their fields: set \
          on_unreadable to \"pass\" in that transform, and <reload>",
-        "drop such messages, which loses them: <set-drop> and <reload>",
+        "if a transform refuses it, drop such messages, which loses them: <set-drop> and <reload>",
         "if the source hides fields, a dead letter may not have such a payload, so record only \
          the keys, which loses the payloads: <accept-bare-letters>, and <reload>";
     /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);

@@ -4,6 +4,7 @@
 //! Unknown fields, kinds and states of a newer daemon are accepted. Every string is a [`Text`], so
 //! no name from a database or a broker can command the terminal.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
@@ -304,6 +305,8 @@ pub(super) struct Rule {
     pub rule: u64,
     pub action: Text,
     pub messages: u64,
+    /// The messages that it could not read, by the cause.
+    pub undecided: BTreeMap<Text, u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]

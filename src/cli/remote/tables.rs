@@ -179,7 +179,10 @@ pub(super) fn rules(sources: &[Source], max_rows: usize) -> TextTable {
         let rules = source.routed().map_or(&[][..], |routed| &routed.routing.rules);
         let key = source.key.to_string();
         rows.extend(rules.iter().take(max_rows).map(|it| {
-            vec![key.clone(), it.rule.to_string(), it.action.to_string(), it.messages.to_string()]
+            let undecided =
+                it.undecided.iter().map(|(cause, n)| format!(", {n} undecided ({cause})"));
+            let counts = format!("{}{}", it.messages, String::from_iter(undecided));
+            vec![key.clone(), it.rule.to_string(), it.action.to_string(), counts]
         }));
         if rules.len() > max_rows {
             let more = format!("{} more rules; --json shows all", rules.len() - max_rows);

@@ -36,7 +36,10 @@ pub(super) fn between(old: &RoutedPlan, new: Option<&RoutedPlan>) -> Vec<SideEff
 
 fn rule_that_drops_all(plan: &RoutedPlan) -> Option<usize> {
     let mut rules = plan.delivery.rules.written().iter();
-    Some(rules.position(|rule| rule.conditions.is_empty() && rule.destination.is_none())? + 1)
+    let position = rules.position(|rule| {
+        rule.conditions.is_empty() && rule.destination.is_none() && !rule.sets_aside
+    });
+    Some(position? + 1)
 }
 
 fn of_policy(was: &AdmissionPlan, new: &RoutedPlan) -> Vec<SideEffect> {

@@ -82,7 +82,7 @@ pub(super) fn read_admission(source: &Section<'_>, routing: &Section<'_>) -> Opt
         section.record("on_admission_failure", Used::Implied((*word).into(), note));
     }
     let dead_letter = section.table("dead_letter").map(|entry| read_destination(&entry));
-    check_dead_letter_is_used(&section, on_failure);
+    check_dead_letter_is_used(routing, &section, on_failure);
     if mode_is_bad {
         return None;
     }
@@ -108,17 +108,22 @@ fn dead_letters_unmatched(admission: &Section<'_>) -> bool {
         && admission.text("on_missing_destination").is_some_and(|text| text.is("dead_letter"))
 }
 
-/// A dead-letter topic must be named if a policy sends messages there, and only then.
-fn check_dead_letter_is_used(admission: &Section<'_>, on_failure: OnAdmissionFailure) {
+/// A dead-letter topic must be named if a policy or a rule sends messages there, and only then.
+fn check_dead_letter_is_used(
+    routing: &Section<'_>,
+    admission: &Section<'_>,
+    on_failure: OnAdmissionFailure,
+) {
     let user = match on_failure {
-        OnAdmissionFailure::DeadLetter => Some("on_admission_failure"),
-        _ => dead_letters_unmatched(admission).then_some("on_missing_destination"),
+        OnAdmissionFailure::DeadLetter => Some("on_admission_failure = \"dead_letter\""),
+        _ if dead_letters_unmatched(admission) => Some("on_missing_destination = \"dead_letter\""),
+        _ => rules::read::sets_messages_aside(routing).then_some("a rule with dead_letter = true"),
     };
     match (user, admission.has("dead_letter")) {
-        (Some(key), false) => {
+        (Some(user), false) => {
             let expected = "the topic that takes what is not admitted";
             let advice = "add dead_letter = { stream = \"…\", topic = \"…\" }";
-            let seen = format!("{key} = \"dead_letter\" without a dead_letter topic");
+            let seen = format!("{user} without a dead_letter topic");
             admission.fail("dead_letter", words(seen, expected, advice));
         }
         (None, true) => {

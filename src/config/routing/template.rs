@@ -3,7 +3,7 @@
 
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
-use crate::config::sources::{checked_name, name_problem};
+use crate::config::sources::{checked_template, name_problem};
 use crate::config::{TableName, TableSelection};
 
 const KEYS: [&str; 2] = ["stream_template", "topic_template"];
@@ -67,7 +67,7 @@ pub(in crate::config) fn read(
 fn read_one(routing: &Section<'_>, key: &str) -> Option<String> {
     let advice = format!("add {key}, which may be a plain name");
     routing.require(key, "both stream_template and topic_template", &advice)?;
-    let template = checked_name(routing, key)?;
+    let template = checked_template(routing, key)?;
     if let Some(word) = ["table", "schema"].iter().find(|it| template.contains(&format!("${it}"))) {
         let seen = format!("${word} is literal text, the same for every table");
         routing.warn(key, words(seen, "a placeholder in braces", format!("write {{{word}}}")));

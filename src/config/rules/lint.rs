@@ -1,13 +1,18 @@
 //! Checks the written rules against each other and against the rest of their source. It warns of a
 //! rule that can never match, and refuses settings with which a rule cannot work.
 
+use std::cmp::Ordering;
+use std::mem::discriminant;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+
 use super::read::{KEY, OPERATIONS, rule_tables};
 use super::{Condition, RoutingValue, Rule, RuleValue, ValueKind, ValueTest};
+use crate::config::number::ComparedNumber;
 use crate::config::reader::{Section, list, short, words};
 use crate::config::transforms::lint::record_keys;
 use crate::config::{
-    DeliveryPlan, FileFormat, JsonType, OnMissingDestination, OnRowMoved, RoutedPlan, Selector,
-    SourcePlan, TableName, ValuePattern,
+    DeliveryPlan, FileFormat, OnMissingDestination, OnRowMoved, RoutedPlan, Selector, SourcePlan,
+    TableName, ValuePattern,
 };
 
 /// The headers that a row has without `header_columns`, apart from those that begin `tidegate_`.
@@ -30,7 +35,7 @@ pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
         if let Some(pattern) = comparison_as_pattern(rule) {
             let seen = format!("{:?} in rule {number} matches only that text", short(&pattern));
             let advice =
-                "to compare numbers, write { greater_than = 1000 } or { less_than = 1000 }";
+                "to compare numbers, write { greater_than = 1000 }, at_least, less_than or at_most";
             table.warn("when", words(seen, "a pattern, or a test of a number", advice));
         }
         let literal = rule.destination.as_ref().and_then(|it| it.literal());
@@ -64,7 +69,7 @@ pub(in crate::config) fn check(section: &Section<'_>, plan: &RoutedPlan) {
 
 /// A pattern of the rule that reads like a comparison, such as `> 1000`.
 fn comparison_as_pattern(rule: &Rule) -> Option<String> {
-    let mut tests = rule.conditions.iter().flat_map(|condition| &condition.tests);
+    let mut tests = rule.conditions.iter().flat_map(Condition::simple_tests);
     tests.find_map(|test| {
         let ValueTest::Pattern(pattern) = test else { return None };
         let number = pattern.as_exact()?.strip_prefix(['<', '>'])?.trim_start_matches(['=', ' ']);
@@ -118,7 +123,8 @@ fn why_it_never_matches(
     let mut needed = rule.name_values().collect::<Vec<_>>();
     for condition in &rule.conditions {
         let passes_null = |test: &ValueTest| test.holds(ValueKind::NULL, b"");
-        if condition.tests.iter().all(passes_null) && needed.contains(&&condition.value) {
+        let is_null = |test: &ValueTest| matches!(test, ValueTest::Form(_)) && passes_null(test);
+        if condition.tests.iter().all(is_null) && needed.contains(&&condition.value) {
             let why = format!("its destination needs {}, which must be NULL", condition.value.name);
             return Some((why, "name the destination without that value".to_owned()));
         }
@@ -143,7 +149,7 @@ fn takes_all_of(earlier: &Rule, later: &Rule) -> bool {
     };
     let has_text = |test: &ValueTest| match test {
         ValueTest::Pattern(pattern) => !pattern.to_string().replace('*', "").trim().is_empty(),
-        ValueTest::Form(_) => false,
+        _ => false,
     };
     let is_present = |value: &RuleValue| {
         later.name_values().any(|it| it == value)
@@ -156,22 +162,34 @@ fn takes_all_of(earlier: &Rule, later: &Rule) -> bool {
 
 /// Whether every value that passes `test` certainly passes `wider`.
 fn covers(wider: &ValueTest, test: &ValueTest) -> bool {
-    use ValuePattern::{Between, GreaterThan, Is, IsNotNull, LessThan};
     match (wider, test) {
         // Only a star can match a star in the other pattern, so it is enough to match its text.
         (ValueTest::Pattern(wider), ValueTest::Pattern(test)) => {
             wider.matches(test.to_string().as_bytes())
         }
-        (ValueTest::Form(IsNotNull), _) => !matches!(test, ValueTest::Form(Is(JsonType::Null))),
-        (ValueTest::Form(wider), ValueTest::Form(test)) => match (wider, test) {
-            (GreaterThan(wider), GreaterThan(bound)) => wider <= bound,
-            (GreaterThan(wider), Between(low, _)) => wider < low,
-            (LessThan(wider), LessThan(bound)) => wider >= bound,
-            (LessThan(wider), Between(_, high)) => wider > high,
-            (Between(lowest, highest), Between(low, high)) => lowest <= low && high <= highest,
-            _ => format!("{wider:?}") == format!("{test:?}"),
-        },
-        _ => false,
+        (ValueTest::Form(ValuePattern::IsNotNull), _) => !test.holds(ValueKind::NULL, b""),
+        (ValueTest::Range(lowest, highest), ValueTest::Range(low, high)) => {
+            reaches(lowest, low, Ordering::Less) && reaches(highest, high, Ordering::Greater)
+        }
+        (ValueTest::Number(wider), ValueTest::Number(test)) => wider == test,
+        _ if discriminant(wider) != discriminant(test) => false,
+        _ => format!("{wider:?}") == format!("{test:?}"),
+    }
+}
+
+/// Whether the end `wider` of a range lies at least as far `outward` as `end`.
+fn reaches<'t>(
+    wider: &Bound<ComparedNumber<'t>>,
+    end: &Bound<ComparedNumber<'t>>,
+    outward: Ordering,
+) -> bool {
+    match (wider, end) {
+        (Unbounded, _) => true,
+        (_, Unbounded) => false,
+        (Excluded(wider), Included(end)) => wider.cmp(end) == outward,
+        (Included(wider) | Excluded(wider), Included(end) | Excluded(end)) => {
+            wider.cmp(end) != outward.reverse()
+        }
     }
 }
 
@@ -217,7 +235,7 @@ fn why_no_table(rule: &Rule, plan: &RoutedPlan) -> Option<(String, String)> {
             let qualifier = format!("{}.", table.schema);
             let has_schema = |test: &ValueTest| match test {
                 ValueTest::Pattern(pattern) => pattern.start().starts_with(&qualifier),
-                ValueTest::Form(_) => false,
+                _ => false,
             };
             text.is_none_or(|text| match text.contains('*') {
                 true => !condition.tests.iter().all(has_schema),

@@ -13,11 +13,13 @@ pub(super) mod read;
 #[cfg(test)]
 pub(crate) mod tests;
 mod value;
+mod when;
 
 use std::ops::Range;
 
-pub(crate) use self::condition::{Condition, ValueKind, ValueTest, Wildcard};
+pub(crate) use self::condition::{Cause, Condition, Truth, ValueKind, ValueTest, Wildcard};
 pub(crate) use self::read::OPERATIONS;
+pub(super) use self::value::placeholder_in;
 pub(crate) use self::value::{
     DestinationTemplate, NameTemplate, RoutingValue, RuleValue, TemplatePiece,
 };
@@ -59,8 +61,10 @@ impl RuleOrigin {
 pub(crate) struct Rule {
     pub origin: RuleOrigin,
     pub conditions: Vec<Condition>,
-    /// `None` drops the message.
+    /// `None` drops the message, unless the rule `sets_aside`.
     pub destination: Option<DestinationTemplate>,
+    /// Whether the message becomes a dead letter.
+    pub sets_aside: bool,
     pub partition_key: Option<RuleValue>,
     /// Whether a blank value is filled into the destination, which admission then refuses.
     /// Otherwise the rule does not match, as for NULL.
@@ -76,6 +80,7 @@ impl Rule {
             origin,
             conditions: Vec::new(),
             destination,
+            sets_aside: false,
             partition_key: None,
             accepts_blank: false,
             is_default: false,
@@ -100,7 +105,7 @@ impl Rule {
         let passes = |condition: &Condition| {
             let text = text_of(&condition.value)?;
             let kind = if table.is_empty() { ValueKind::NULL } else { ValueKind::Text };
-            Some(condition.tests.iter().any(|test| test.holds(kind, text.as_bytes())))
+            condition.truth(kind, text.as_bytes()).ok()
         };
         let is_name = |value| {
             let text = text_of(value)?;
@@ -117,9 +122,10 @@ impl Rule {
         matches
     }
 
-    /// What the rule does, for status: `drop`, or its stream and topic.
+    /// What the rule does, for status: `drop`, `dead_letter`, or its stream and topic.
     pub fn action(&self) -> String {
-        self.destination.as_ref().map_or_else(|| "drop".to_owned(), ToString::to_string)
+        let word = if self.sets_aside { "dead_letter" } else { "drop" };
+        self.destination.as_ref().map_or_else(|| word.to_owned(), ToString::to_string)
     }
 }
 
@@ -164,12 +170,6 @@ impl RuleSet {
     /// The names of the headers that the written rules read.
     pub fn written_headers(&self) -> impl Iterator<Item = &str> {
         self.written_values().iter().filter_map(|value| value.name.selector()?.header())
-    }
-
-    /// Whether a written rule has a condition that may refuse a large message.
-    pub fn has_searches(&self) -> bool {
-        let conditions = self.written().iter().flat_map(|rule| &rule.conditions);
-        conditions.flat_map(|condition| &condition.tests).any(ValueTest::searches)
     }
 
     /// Those of these rules that a row of this table can reach and match.

@@ -1,28 +1,29 @@
 //! Reads `[[sources.<key>.routing.rules]]`.
 
-use toml::Spanned;
-use toml::de::DeValue;
 use twox_hash::XxHash3_64;
 
 use super::value::numbered;
+use super::when::TestReader;
 use super::{
     Condition, DestinationTemplate, NameTemplate, RoutingValue, Rule, RuleOrigin, RuleSet,
-    RuleValue, ValueTest, Wildcard,
+    RuleValue, ValueTest,
 };
 use crate::config::reader::{FindingText, Section, short, words};
 use crate::config::sources::{checked_name, iggy_routed, name_problem};
-use crate::config::transforms::fields::{read_value_form, type_test};
-use crate::config::transforms::{json, read_all, route_table};
+use crate::config::transforms::{read_all, route_table};
 use crate::config::{JsonType, ValuePattern};
 
 pub(in crate::config) const KEY: &str = "rules";
+const MQTT: &str = "mqtt";
 const MAX_RULES: usize = 1000;
 /// The most patterns and other tests in all conditions of a source.
 const MAX_TESTS: usize = 4096;
 /// The most different values that the rules of a source read.
 const MAX_VALUES: usize = 32;
 const EXAMPLE: &str = "write [[sources.<name>.routing.rules]] with two brackets above each rule";
-const CONDITION_EXAMPLE: &str = "write when = { \"field.type\" = \"order.*\" }";
+pub(super) const CONDITION_EXAMPLE: &str = "write when = { \"field.type\" = \"order.*\" }";
+/// The keys of a rule that sends its messages.
+const SENDING_KEYS: [&str; 3] = ["topic", "stream", "partition_key"];
 /// The keys under which a user may write a condition, in place of `when`.
 const WORDS_FOR_WHEN: [&str; 9] =
     ["column", "field", "header", "if", "where", "match", "filter", "condition", "conditions"];
@@ -45,6 +46,14 @@ pub(in crate::config) fn has_template(routing: &Section<'_>) -> bool {
     names.any(|name| name.get_ref().as_str().is_some_and(|text| text.contains('{')))
 }
 
+/// Whether a rule in the table `routing` has `dead_letter = true`.
+pub(in crate::config) fn sets_messages_aside(routing: &Section<'_>) -> bool {
+    let rules = routing.value(KEY).and_then(|rules| rules.get_ref().as_array());
+    let tables = rules.into_iter().flatten().filter_map(|rule| rule.get_ref().as_table());
+    let mut values = tables.filter_map(|table| table.get("dead_letter"));
+    values.any(|value| value.get_ref().as_bool() == Some(true))
+}
+
 /// The table of each rule of the source `section`, for a finding about a rule that has been read.
 pub(in crate::config) fn rule_tables<'t>(section: &Section<'t>) -> Vec<Section<'t>> {
     section.table_or_empty("routing").table_array(KEY, EXAMPLE).unwrap_or_default()
@@ -61,7 +70,7 @@ pub(in crate::config) fn read(section: &Section<'_>, kind: &str) -> Option<RuleS
     let rules = read_all(&tables, |table| reader.rule(table))?;
     let RuleReader { values, default_stream, .. } = reader;
     let conditions = rules.iter().flat_map(|rule| &rule.conditions);
-    let tests = conditions.map(|condition| condition.tests.len()).sum();
+    let tests = conditions.map(|condition| condition.simple_tests().len()).sum();
     for (count, limit, what) in [
         (rules.len(), MAX_RULES, "rules"),
         (tests, MAX_TESTS, "patterns and other tests"),
@@ -108,13 +117,19 @@ impl RuleReader<'_> {
             true => self.partition_key(table).map(Some),
             false => Some(None),
         };
-        let destination = match table.boolean_or("drop", false) {
-            true => refuse_destination_of_drop(table).map(|()| None),
-            false => self.destination(table).map(Some),
+        let sets_aside = table.boolean_or("dead_letter", false);
+        let destination = match (table.boolean_or("drop", false), sets_aside) {
+            (true, true) => refuse_second_action(table, "drop", &["dead_letter"]).map(|()| None),
+            (true, false) => refuse_second_action(table, "drop", &SENDING_KEYS).map(|()| None),
+            (false, true) => {
+                refuse_second_action(table, "dead_letter", &SENDING_KEYS).map(|()| None)
+            }
+            (false, false) => self.destination(table).map(Some),
         };
         Some(Rule {
             conditions: conditions?,
             partition_key: partition_key?,
+            sets_aside,
             ..Rule::new(RuleOrigin::Written, destination?)
         })
     }
@@ -185,27 +200,21 @@ impl RuleReader<'_> {
             when.fail(name, self.about_names(seen, "put the whole name in quotes"));
         };
         let value = self.name(name).map_err(fail).ok()?;
-        let written = when.value(name)?;
-        let tests = match written.get_ref() {
-            DeValue::Table(_) => vec![ValueTest::Form(read_value_form(when, name)?)],
-            DeValue::Array(items) => {
-                read_all(items.iter(), |it| read_test(when, name, &value, it))?
-            }
-            _ => vec![read_test(when, name, &value, written)?],
-        };
+        let is_topic = matches!(value, RoutingValue::Topic | RoutingValue::TopicLevel(_));
+        let reader = TestReader { value: &value, is_mqtt_topic: is_topic && self.kind == MQTT };
+        let tests = reader.any_of(when, name)?;
+        let condition = Condition { value: numbered(&mut self.values, value), tests };
         let tests_type = |test: &ValueTest| match test {
             ValueTest::Form(ValuePattern::Is(wanted)) => *wanted != JsonType::Null,
             _ => false,
         };
-        let (seen, expected) = if tests.is_empty() {
-            ("an empty list, which no value passes", "at least one pattern")
-        } else if value.field_path().is_none() && tests.iter().any(tests_type) {
-            ("a test of the JSON type, which only a field has", "a test of the value's text")
-        } else {
-            return Some(Condition { value: numbered(&mut self.values, value), tests });
-        };
-        when.fail(name, words(seen, expected, CONDITION_EXAMPLE));
-        None
+        let is_field = condition.value.name.field_path().is_some();
+        if !is_field && condition.simple_tests().into_iter().any(tests_type) {
+            let seen = "a test of the JSON type, which only a field has";
+            when.fail(name, words(seen, "a test of the value's text", CONDITION_EXAMPLE));
+            return None;
+        }
+        Some(condition)
     }
 
     /// The value with this name, if the messages of the source can have it.
@@ -213,7 +222,8 @@ impl RuleReader<'_> {
         let value = RoutingValue::parse(name)?;
         let first_word = name.split('.').next().unwrap_or_default();
         let is_own = self.own_names().iter().any(|it| it.split('.').next() == Some(first_word));
-        match is_own || value.selector().is_some() {
+        let is_foreign_level = matches!(value, RoutingValue::TopicLevel(_)) && self.kind != MQTT;
+        match is_own && !is_foreign_level || value.selector().is_some() {
             true => Ok(value),
             false => Err("is a value that this kind of source does not have"),
         }
@@ -224,7 +234,7 @@ impl RuleReader<'_> {
         match self.kind {
             "postgres_cdc" | "postgres_poll" => &["column.NAME", "schema", "table", "op"],
             iggy_routed::KIND => &["stream", "topic"],
-            "mqtt" => &["topic"],
+            MQTT => &["topic", "topic.LEVEL"],
             "file" => &["path"],
             _ => &[],
         }
@@ -235,30 +245,6 @@ impl RuleReader<'_> {
         let advice = format!("name one of these values, and {how}");
         words(seen, format!("one of {}", names.join(", ")), advice)
     }
-}
-
-/// Reads a pattern, or a word such as `"is_null"`. A whole number or a boolean matches its text.
-fn read_test<'t>(
-    when: &Section<'t>,
-    name: &str,
-    value: &RoutingValue,
-    item: &Spanned<DeValue<'t>>,
-) -> Option<ValueTest> {
-    let text = match item.get_ref() {
-        DeValue::String(_) => when.text_of(name, item)?.value,
-        DeValue::Integer(_) | DeValue::Boolean(_) => json::convert(when, name, item)?,
-        other => {
-            let expected = "a pattern, a list of patterns, or one test such as { less_than = 1.5 }";
-            when.wrong_type(name, other, expected, CONDITION_EXAMPLE);
-            return None;
-        }
-    };
-    if let Some(form) = type_test(&text) {
-        return Some(ValueTest::Form(form));
-    }
-    let is_it = |op: &&str| op.eq_ignore_ascii_case(&text) || op[..1].eq_ignore_ascii_case(&text);
-    let operation = OPERATIONS.into_iter().find(is_it).filter(|_| *value == RoutingValue::Op);
-    Some(ValueTest::Pattern(Wildcard::new(operation.unwrap_or(&text))))
 }
 
 /// Refuses a condition outside `when`. The usual advice for an unknown key is to remove it, after
@@ -274,12 +260,11 @@ fn refuse_stray_condition(table: &Section<'_>) -> Option<()> {
     None
 }
 
-fn refuse_destination_of_drop(table: &Section<'_>) -> Option<()> {
-    let Some(key) = ["topic", "stream", "partition_key"].into_iter().find(|key| table.has(key))
-    else {
-        return Some(());
-    };
-    let expected = "a rule that either drops its messages or sends them";
-    table.fail(key, words(format!("{key} next to drop = true"), expected, "remove one of the two"));
+/// Refuses a rule that has `action = true` and one of the `others`.
+fn refuse_second_action(table: &Section<'_>, action: &str, others: &[&str]) -> Option<()> {
+    let Some(key) = others.iter().find(|key| table.has(key)) else { return Some(()) };
+    let seen = format!("{key} next to {action} = true");
+    let expected = "a rule that sends its messages, drops them or makes dead letters of them";
+    table.fail(key, words(seen, expected, "remove one of the two"));
     None
 }

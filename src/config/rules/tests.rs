@@ -59,7 +59,11 @@ fn a_faulty_rule_is_refused_with_its_fault() {
         ("topic = 'a.{field.type'", "a brace has no partner"),
         ("topic = '{type}'", "is not the name of a value"),
         ("topic = '{column.type}'", "this kind of source does not have"),
-        ("topic = '{field.a[0]}'", "an index or a wildcard"),
+        ("topic = '{field.a[*]}'", "brackets without an index"),
+        ("dead_letter = true", "without a dead_letter topic"),
+        ("drop = true\nwhen.path = '!a.*'", "write { not = \"a.*\" }"),
+        ("drop = true\nwhen.path.not = 'a|b'", "write [\"a\", \"b\"]"),
+        ("drop = true\nwhen.path.at_least = '5'", "without quotes"),
         ("topic = 'a'\npartition_key = '{field.id}'", "is not the name of a value"),
         ("topic = 'a'\nwhen = { field.type = 'a' }", "\"field\" is not the name of a value"),
         ("drop = true\n'field.type' = 'a'", "move the condition there"),
@@ -71,6 +75,29 @@ fn a_faulty_rule_is_refused_with_its_fault() {
         let error = only_error(&text_of(FILE, &format!("{DEFAULTS}\n[[rules]]\n{rule}")));
         assert!(error.to_string().contains(seen), "{rule}: {error}");
     }
+}
+
+#[test]
+fn a_wildcard_of_mqtt_and_a_misplaced_placeholder_get_their_spelling() {
+    let mqtt =
+        "kind = 'mqtt'\nbroker_url = 'mqtt://127.0.0.1'\nsubscriptions = [{ filter = 'a/#' }]";
+    let rule = format!("{DEFAULTS}\n[[rules]]\nwhen.topic = 'a/+/#'\ntopic = 't'");
+    let advice = only_error(&text_of(mqtt, &rule)).advice;
+    assert!(advice.contains(r#"{ "topic.0" = "a", "topic.1" = "*" }"#), "{advice}");
+    let text = text_of(CAPTURE, "default_stream = 't-{column.id}'\ndefault_topic = 'x'");
+    let errors = Config::parse(&text, "t.toml", &SystemSecrets).unwrap_err().to_string();
+    assert!(errors.contains("default_stream does not expand {column.id}"), "{errors}");
+}
+
+#[test]
+fn the_regular_expressions_of_a_file_share_a_limit_on_their_memory() {
+    let rules = |class: &str| {
+        let rule =
+            |n| format!("[[rules]]\nwhen.path.regex = '^{class}{{1,64}}@{n}$'\ndrop = true\n");
+        text_of(FILE, &format!("{DEFAULTS}\n{}", String::from_iter((0..200).map(rule))))
+    };
+    assert!(only_error(&rules(r"\w")).seen.contains("needs more memory"));
+    assert_eq!(actions(&rules("[A-Za-z0-9_]")).len(), 200);
 }
 
 #[test]

@@ -36,6 +36,8 @@ pub(crate) enum RoutingValue {
     Stream,
     /// The upstream topic of a mirrored message, or the topic of an MQTT message.
     Topic,
+    /// One level of an MQTT topic, counted from 0.
+    TopicLevel(u16),
     /// The path of the file that a line came from.
     Path,
 }
@@ -52,6 +54,9 @@ impl RoutingValue {
             Some(("column", column)) => Ok(RoutingValue::Column(column.to_owned())),
             Some(("header", header)) => Ok(RoutingValue::Part(Selector::Header(header.to_owned()))),
             Some(("field", path)) => Ok(RoutingValue::Part(Selector::Field(parse_path(path)?))),
+            Some(("topic", level)) if let Ok(level) = level.parse() => {
+                Ok(RoutingValue::TopicLevel(level))
+            }
             _ => Err("is not the name of a value"),
         }
     }
@@ -82,24 +87,36 @@ impl RoutingValue {
     }
 }
 
-/// Splits a path at its dots. A key in double quotes may contain dots.
+/// The first text in braces that a template would replace, such as `column.kind`.
+pub(in crate::config) fn placeholder_in(text: &str) -> Option<&str> {
+    let mut names = text.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+    names.find(|name| *name == "value" || RoutingValue::parse(name).is_ok())
+}
+
+/// Splits a path at its dots. A key in double quotes may contain dots, and `a[0]` is `a.0`.
 fn parse_path(path: &str) -> Result<Vec<String>, &'static str> {
     let mut keys = Vec::new();
     let mut rest = path;
     loop {
-        let (key, after) = match rest.strip_prefix('"') {
+        let (key, mut after) = match rest.strip_prefix('"') {
             Some(quoted) => quoted.split_once('"').ok_or("has a quote that does not end")?,
-            None => rest.split_at(rest.find('.').unwrap_or(rest.len())),
+            None => rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len())),
         };
         if !rest.starts_with('"') && needs_quotes(key) {
-            return Err("has an empty key, an index or a wildcard");
+            return Err("has an empty key or a wildcard");
         }
         keys.push(key.to_owned());
+        while let Some(bracketed) = after.strip_prefix('[') {
+            let index = bracketed.split_once(']').filter(|(it, _)| it.parse::<usize>().is_ok());
+            let (index, next) = index.ok_or("has brackets without an index such as [0]")?;
+            keys.push(index.to_owned());
+            after = next;
+        }
         match after.strip_prefix('.') {
             _ if keys.len() > MAX_KEYS => return Err("has too many keys"),
             Some(next) => rest = next,
             None if after.is_empty() => return Ok(keys),
-            None => return Err("has text after a closing quote"),
+            None => return Err("has text after a closing quote or bracket"),
         }
     }
 }
@@ -113,6 +130,7 @@ impl fmt::Display for RoutingValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             RoutingValue::Column(name) => write!(f, "column.{name}"),
+            RoutingValue::TopicLevel(level) => write!(f, "topic.{level}"),
             RoutingValue::Part(Selector::Header(name)) => write!(f, "header.{name}"),
             RoutingValue::Part(Selector::Field(path)) => {
                 f.write_str("field")?;

@@ -273,6 +273,21 @@ pub(super) fn read_topic(section: &Section<'_>) -> Option<TopicName> {
 
 /// The literal stream or topic name under `key`.
 pub(crate) fn checked_name(entry: &Section<'_>, key: &str) -> Option<String> {
+    let name = checked_template(entry, key)?;
+    let text = entry.text(key)?;
+    let Some(value) = rules::placeholder_in(&text.shown) else { return Some(name) };
+    let seen = format!("{key} does not expand {{{}}}", short(value));
+    let part = if key.contains("stream") { "stream" } else { "topic" };
+    let advice = format!(
+        "write a plain name here, and {part} = {:?} in [[sources.<name>.routing.rules]]",
+        short(&text.shown)
+    );
+    entry.fail(key, words(seen, "a name without a placeholder", advice));
+    None
+}
+
+/// Like [`checked_name`], for a key that expands placeholders.
+pub(crate) fn checked_template(entry: &Section<'_>, key: &str) -> Option<String> {
     let text = entry.text(key)?;
     let Some((problem, advice)) = name_problem(&text.value) else { return Some(text.value) };
     let seen = format!("{:?} is {problem}", short(&text.shown));

@@ -3,13 +3,13 @@
 
 use std::slice;
 
-use regex::Regex;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{Transform, json, path, read_all};
+use crate::config::bounded_regex::BoundedRegex;
 use crate::config::describe::keys;
-use crate::config::number::ComparedNumber;
+use crate::config::number::{ComparedNumber, bound};
 use crate::config::reader::{Section, list, short, words};
 use crate::config::wording::dotted;
 
@@ -181,7 +181,7 @@ pub(crate) enum TextPattern {
     StartsWith(String),
     EndsWith(String),
     Contains(String),
-    Regex(Regex),
+    Regex(BoundedRegex),
 }
 
 #[derive(Clone, Debug)]
@@ -190,10 +190,10 @@ pub(crate) enum ValuePattern {
     Text(TextPattern),
     /// A value other than a string.
     Equals(Value),
-    GreaterThan(ComparedNumber),
-    LessThan(ComparedNumber),
+    GreaterThan(ComparedNumber<'static>),
+    LessThan(ComparedNumber<'static>),
     /// Both ends are included.
-    Between(ComparedNumber, ComparedNumber),
+    Between(ComparedNumber<'static>, ComparedNumber<'static>),
     Is(JsonType),
     IsNotNull,
 }
@@ -423,24 +423,13 @@ fn read_pattern(entry: &Section<'_>) -> Option<FieldPattern> {
 }
 
 fn read_text_pattern(table: &Section<'_>, test: &str) -> Option<TextPattern> {
-    let text = table.text(test)?;
+    let text = || table.text(test).map(|text| text.value);
     match test {
-        "starts_with" => Some(TextPattern::StartsWith(text.value)),
-        "ends_with" => Some(TextPattern::EndsWith(text.value)),
-        "contains" => Some(TextPattern::Contains(text.value)),
-        "regex" => match Regex::new(&text.value) {
-            Ok(regex) => Some(TextPattern::Regex(regex)),
-            Err(error) => {
-                // The lines before the last quote the pattern, which may come from a reference.
-                let error = error.to_string();
-                let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                let seen = format!("{:?} does not compile: {cause}", short(&text.shown));
-                let expected = "a regular expression without look-around or backreferences";
-                table.fail(test, words(seen, expected, "correct the expression"));
-                None
-            }
-        },
-        _ => Some(TextPattern::Exact(text.value)),
+        "starts_with" => text().map(TextPattern::StartsWith),
+        "ends_with" => text().map(TextPattern::EndsWith),
+        "contains" => text().map(TextPattern::Contains),
+        "regex" => BoundedRegex::read(table, test).map(TextPattern::Regex),
+        _ => text().map(TextPattern::Exact),
     }
 }
 
@@ -448,7 +437,8 @@ fn read_value_pattern(entry: &Section<'_>) -> Option<ValuePattern> {
     if entry.is_text("value_pattern") {
         return entry.choice("value_pattern", TYPE_TESTS).map(of_type_test);
     }
-    read_value_form(entry, "value_pattern")
+    let (table, test) = read_variant(entry, "value_pattern", "value_pattern")?;
+    read_value_form(&table, test)
 }
 
 /// The test that a word such as `is_null` stands for.
@@ -460,13 +450,12 @@ fn of_type_test(wanted: Option<JsonType>) -> ValuePattern {
     wanted.map_or(ValuePattern::IsNotNull, ValuePattern::Is)
 }
 
-/// Reads the table under `key`, which has one test such as `{ less_than = 5 }`.
-pub(in crate::config) fn read_value_form(entry: &Section<'_>, key: &str) -> Option<ValuePattern> {
-    let (table, test) = read_variant(entry, key, "value_pattern")?;
+/// Reads the key `test` of a table such as `{ less_than = 5 }`.
+pub(in crate::config) fn read_value_form(table: &Section<'_>, test: &str) -> Option<ValuePattern> {
     if matches!(test, "contains" | "regex") {
-        return read_text_pattern(&table, test).map(ValuePattern::Text);
+        return read_text_pattern(table, test).map(ValuePattern::Text);
     }
-    let json = json::read(&table, test)?;
+    let json = json::read(table, test)?;
     let (pattern, expected) = match test {
         "equals" => {
             let pattern = serde_json::from_str(&json).map(|value| match value {
@@ -475,13 +464,11 @@ pub(in crate::config) fn read_value_form(entry: &Section<'_>, key: &str) -> Opti
             });
             (pattern.ok(), "a value whose numbers fit a 64-bit float")
         }
-        "greater_than" => (ComparedNumber::parse(&json).map(ValuePattern::GreaterThan), "a number"),
-        "less_than" => (ComparedNumber::parse(&json).map(ValuePattern::LessThan), "a number"),
+        "greater_than" => (bound(&json).map(ValuePattern::GreaterThan), "a number"),
+        "less_than" => (bound(&json).map(ValuePattern::LessThan), "a number"),
         _ => {
             let ends = serde_json::from_str::<[&RawValue; 2]>(&json).ok();
-            let ends = ends.and_then(|[low, high]| {
-                ComparedNumber::parse(low.get()).zip(ComparedNumber::parse(high.get()))
-            });
+            let ends = ends.and_then(|[low, high]| bound(low.get()).zip(bound(high.get())));
             let ends = ends.filter(|(low, high)| low <= high);
             let pattern = ends.map(|(low, high)| ValuePattern::Between(low, high));
             (pattern, "[low, high], two numbers with low <= high")

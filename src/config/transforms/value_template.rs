@@ -2,7 +2,7 @@
 //! transform has read.
 
 use crate::config::reader::{Section, words};
-use crate::config::sources::checked_name;
+use crate::config::sources::checked_template;
 
 pub(super) const KEY: &str = "topic_template";
 pub(super) const PLACEHOLDER: &str = "{value}";
@@ -17,7 +17,7 @@ pub(crate) struct ValueTemplate {
 impl ValueTemplate {
     /// Reads the key from the table of the transform; `None` if it is absent or has errors.
     pub(super) fn read(table: &Section<'_>, stream: Option<&str>) -> Option<ValueTemplate> {
-        let text = checked_name(table, KEY)?;
+        let text = checked_template(table, KEY)?;
         let has_other_braces = text.replacen(PLACEHOLDER, "", 1).contains(['{', '}']);
         if has_other_braces || !text.contains(PLACEHOLDER) {
             let seen = "a template without {value}, or with another placeholder";

@@ -3,19 +3,20 @@
 
 use std::sync::Arc;
 
-use super::values::{LetterReader, column_in_payload};
+use super::proof::Spelling;
+use super::values::LetterReader;
 use super::{
     DeadLetterMessage, INVALID_PAYLOAD, KEYED_BY, MATCH, MATCH_HASH, NO_DESTINATION, ROUTED_BY,
-    RULE, RULES, keyed_by, keyed_by_value, match_hash, routed_by,
+    RULE, RULES, SET_ASIDE, keyed_by, keyed_by_value, match_hash, routed_by,
 };
 use crate::batch::TopicName;
-use crate::config::rules::RuleValue;
+use crate::config::rules::{RoutingValue, RuleOrigin, RuleValue};
 use crate::config::{
     DeliveryPlan, MqttFilter, OnMissingDestination, RouteTransform, Selector, Transform,
 };
 use crate::fanout::admission::judge;
 use crate::fanout::partition::{self, PartitionRequest};
-use crate::fanout::rules::{RuleList, RuleMatcher, Undecided, ValueReader};
+use crate::fanout::rules::{RuleList, RuleMatch, RuleMatcher, Undecided, ValueReader};
 use crate::fanout::transform::{MessageParts, TransformOutcome, UNREADABLE_PAYLOAD_REASON};
 use crate::status::delivery::Reason;
 
@@ -86,6 +87,7 @@ impl LetterRouter {
             _ if reason == INVALID_PAYLOAD => return Err(reason),
             Err(why) => return Err(why),
             Ok(Verdict::Send(to, partition)) => (to, partition),
+            Ok(Verdict::NoMatch) if self.keys_lack_value(letter) => return Err(VALUE_NOT_RECORDED),
             Ok(Verdict::NoMatch) => (self.by_keys(letter, reread).ok_or(NO_DESTINATION)?, None),
         };
         let admission = &plan.routing.admission;
@@ -96,11 +98,33 @@ impl LetterRouter {
         if is_invalid || admission.dead_letter.as_ref() == Some(&to) {
             return Err(reason);
         }
+        let key = plan.routing.partition_key_column.clone().map(RoutingValue::Column);
+        if partition.is_none() && key.as_ref().is_some_and(|key| letter.lacks(key)) {
+            return Err(VALUE_NOT_RECORDED);
+        }
         match partition.or_else(|| self.partition(letter, reread)) {
             Some(request) => Ok(Some((to, request))),
             None if reason == Reason::PartitionIdOutOfRange.as_str() => Err(reason),
+            None if key.is_some() && letter.table().is_some() => Err(VALUE_NOT_RECORDED),
             None => Ok(Some((to, PartitionRequest::Balanced))),
         }
+    }
+
+    /// Whether `topic_column` or a similar key reads a value that the server had not sent.
+    fn keys_lack_value(&self, letter: &DeadLetterMessage<'_>) -> bool {
+        let set = &self.plan.rules;
+        // All rules of a mapping read the same value, and the first rule for columns reads both.
+        let mut rules = set.all()[set.of_keys()].iter();
+        let first = rules.find(|rule| rule.origin != RuleOrigin::ByTable);
+        first.is_some_and(|rule| rule.values().any(|value| letter.lacks(&value.name)))
+    }
+
+    /// The first rule of the keys other than `rules` that matches. The outer `None` says that one
+    /// of them is undecided.
+    fn match_of_keys(&self, reader: &mut LetterReader<'_, '_>) -> Option<Option<RuleMatch>> {
+        let mut doubts = Vec::new();
+        let found = self.matcher.first_match(&self.of_keys, reader, &mut doubts);
+        found.ok().filter(|_| doubts.is_empty())
     }
 
     /// Its partition in a topic that the operator has chosen, to which admission does not apply.
@@ -135,10 +159,9 @@ impl LetterRouter {
         let mut reader = LetterReader::for_written_rules(plan, letter, payload);
         let has_same_rules =
             letter.header(RULES) == Some(&*format!("{:016x}", plan.rules.fingerprint));
-        let found = match self.matcher.first_match(&self.written, &mut reader) {
-            Ok(Some(found)) => found,
-            Ok(None) => return Ok(Verdict::NoMatch),
-            Err(Undecided::TooCostly) => return Err(UNREADABLE_PAYLOAD_REASON),
+        let mut doubts = Vec::new();
+        let found = match self.matcher.first_match(&self.written, &mut reader, &mut doubts) {
+            Ok(found) => found,
             // The same rules would decide as they did, if they ran before the letter was made.
             Err(Undecided::UnknownValue) => {
                 return match (has_same_rules, letter.header(RULE), letter.meant()) {
@@ -150,9 +173,18 @@ impl LetterRouter {
                 };
             }
         };
-        let Some(to) = self.matcher.destination(&found) else { return Ok(Verdict::Drop) };
-        let key = plan.rules.all()[found.rule].partition_key.as_ref();
-        Ok(Verdict::Send(to, key.and_then(|key| partition_of_key(letter, key, &mut reader))))
+        let rule = found.as_ref().map(|found| &plan.rules.all()[found.rule]);
+        let is_dropped = rule.is_some_and(|rule| rule.destination.is_none() && !rule.sets_aside);
+        if self.matcher.refusal(&doubts, is_dropped).is_some() {
+            return Err(UNREADABLE_PAYLOAD_REASON);
+        }
+        let (Some(found), Some(rule)) = (found, rule) else { return Ok(Verdict::NoMatch) };
+        let Some(to) = self.matcher.destination(&found) else {
+            return if is_dropped { Ok(Verdict::Drop) } else { Err(SET_ASIDE) };
+        };
+        let Some(key) = &rule.partition_key else { return Ok(Verdict::Send(to, None)) };
+        let partition = partition_of_key(letter, key, &mut reader);
+        Ok(Verdict::Send(to, partition.map_err(|_| VALUE_NOT_RECORDED)?))
     }
 
     /// The destination that the keys other than `rules` give.
@@ -171,7 +203,7 @@ impl LetterRouter {
         if let Some(value) = set.all().get(set.of_keys().start)?.values().next() {
             reader.assume(value, text);
         }
-        self.matcher.destination(&self.matcher.first_match(&self.of_keys, &mut reader).ok()??)
+        self.matcher.destination(&self.match_of_keys(&mut reader)??)
     }
 
     fn by_transform(
@@ -245,7 +277,7 @@ impl LetterRouter {
             return bound.or_else(|| meant_by_keys(letter)).or_else(default);
         }
         let mut reader = LetterReader::for_keys(plan, letter);
-        match self.matcher.first_match(&self.of_keys, &mut reader).ok()? {
+        match self.match_of_keys(&mut reader)? {
             Some(found) => self.matcher.destination(&found),
             None => self.default(),
         }
@@ -266,10 +298,12 @@ impl LetterRouter {
         }
         match (letter.recorded_partition().filter(|_| is_same), &routing.partition_key_column) {
             (Some(request), _) => Some(request),
-            (None, Some(column)) => Some(match column_in_payload(letter.payload, column)? {
-                Some(text) => partition::wish(routing.partition_key_encoding, text.as_bytes()),
-                None => PartitionRequest::Balanced,
-            }),
+            (None, Some(column)) => {
+                Some(match letter.proven_column(column, &[Spelling::Same])? {
+                    Some(text) => partition::wish(routing.partition_key_encoding, &text),
+                    None => PartitionRequest::Balanced,
+                })
+            }
             (None, None) => (!is_same).then_some(PartitionRequest::Balanced),
         }
     }
@@ -291,15 +325,19 @@ fn meant_by_keys(letter: &DeadLetterMessage<'_>) -> Option<TopicName> {
     letter.meant().filter(|_| letter.header(RULE).is_none())
 }
 
-/// The partition that the `partition_key` of a rule gives, if the letter has that value.
+/// The partition that the `partition_key` of a rule gives, or `None` if that value is NULL.
 fn partition_of_key(
     letter: &DeadLetterMessage<'_>,
     key: &RuleValue,
     reader: &mut LetterReader<'_, '_>,
-) -> Option<PartitionRequest> {
-    if letter.header(KEYED_BY) == Some(&*keyed_by_value(&key.name)) {
-        return letter.recorded_partition();
+) -> Result<Option<PartitionRequest>, Undecided> {
+    if letter.header(KEYED_BY) == Some(&*keyed_by_value(&key.name)) && !letter.lacks(&key.name) {
+        return Ok(letter.recorded_partition());
     }
-    let (_, text) = reader.read(key).ok().filter(|(kind, _)| kind.is_scalar())?;
-    Some(PartitionRequest::Hash(partition::hash(text)))
+    let Some(text) = reader.key(key)? else { return Ok(None) };
+    // A key is the server's text, which the letter does not have if the rules read another one.
+    if key.name.column().is_some_and(|name| letter.proves(name, Some(text), Spelling::Converted)) {
+        return Err(Undecided::UnknownValue);
+    }
+    Ok(Some(PartitionRequest::Hash(partition::hash(text))))
 }

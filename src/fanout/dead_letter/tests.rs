@@ -33,6 +33,11 @@ fn route(routing: &str, headers: &[(&str, &str)]) -> Result<String, String> {
     for (key, value) in [reason].into_iter().chain(others).chain(&usual) {
         encode_header(&mut encoded, key, value);
     }
+    let row =
+        [("kind", Some("login")), ("tenant", Some("acme")), ("part", Some("3")), ("none", None)];
+    let hashes =
+        row.map(|(name, text)| proof::hash(name, text.map(str::as_bytes), proof::Spelling::Same));
+    encode_header(&mut encoded, "tidegate_columns.0", &hashes.concat());
     let routed =
         DeadLetterMessage::parse(ROW.as_bytes(), &encoded).route(&config.routed[0].delivery);
     routed.map(|(to, request)| format!("{to} {request:?}")).map_err(str::to_owned)
@@ -54,6 +59,12 @@ fn a_row_follows_the_present_routing_or_stays() {
         ("partition_by = 'identity'", &identity, Ok("s/t Hash(7)")),
         ("", &identity, Ok("s/t Balanced")),
         ("topic_column = 'absent'", &[], Err("no_destination")),
+        ("partition_key_column = 'absent'", &[], Err("value_not_recorded")),
+        (
+            "topic_column = 'gone'",
+            &[("tidegate_of.column.gone", "unsent")],
+            Err("value_not_recorded"),
+        ),
         (denied, &[], Err("denylist")),
         ("", &[(REASON, "too_large")], Err("too_large")),
         ("", &[(REASON, "of_a_later_release")], Err("of_a_later_release")),

@@ -6,21 +6,22 @@
 //! then a space and the text: `text order.paid`, `number 7`, or just `null`. The word `omitted`
 //! stands for a value that is too long for a header, or that the source hides.
 
-use serde_json::Value;
-
+use super::proof::Spelling;
 use super::{DeadLetterMessage, MATCH, MAX_MATCH_BYTES, ROUTED_BY, RULE, routed_by};
-use crate::config::rules::{OPERATIONS, RoutingValue, RuleValue, ValueKind};
+use crate::config::rules::{Cause, OPERATIONS, RoutingValue, RuleValue, ValueKind};
 use crate::config::{DeliveryPlan, JsonType, Selector, TableName, Transform};
 use crate::fanout::admission::LONGEST_NAME;
-use crate::fanout::rules::message::{FieldBuffers, MessageReader};
+use crate::fanout::rules::message::{FieldBuffers, MessageReader, topic_level};
 use crate::fanout::rules::{Undecided, ValueReader};
 use crate::fanout::transform::{MessageParts, TransformedMessage, hides_column};
 use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::build::encode_header;
+use crate::status::delivery::Reason;
 
 const PREFIX: &str = "tidegate_of.";
 const OMITTED: &str = "omitted";
-const KINDS: [(&str, ValueKind); 8] = [
+const UNSENT: &str = "unsent";
+const KINDS: [(&str, ValueKind); 10] = [
     ("text", ValueKind::Text),
     ("null", ValueKind::NULL),
     ("string", ValueKind::Json(JsonType::String)),
@@ -28,7 +29,9 @@ const KINDS: [(&str, ValueKind); 8] = [
     ("boolean", ValueKind::Json(JsonType::Boolean)),
     ("object", ValueKind::Json(JsonType::Object)),
     ("array", ValueKind::Json(JsonType::Array)),
-    ("unreadable", ValueKind::Unreadable),
+    ("unreadable", ValueKind::Unknown(Cause::NotJson)),
+    ("in_array", ValueKind::Unknown(Cause::Array)),
+    (UNSENT, ValueKind::Unknown(Cause::NotSent)),
 ];
 /// The bytes that are counted for the headers that every dead letter has.
 const BASIC_HEADER_BYTES: usize = 512;
@@ -65,8 +68,12 @@ impl KeptValues {
     ) -> bool {
         self.field_headers.clear();
         fields.iter().all(|field| {
-            let value = reader.read(field);
-            value.map(|it| write_value(&mut self.field_headers, &field.name, Some(it))).is_ok()
+            let Ok(value) = reader.read(field) else { return false };
+            // `write_unsent` records such a field.
+            if value.0 != ValueKind::Unknown(Cause::NotSent) {
+                write_value(&mut self.field_headers, &field.name, Some(value));
+            }
+            true
         })
     }
 }
@@ -100,7 +107,7 @@ fn write_value(out: &mut Vec<u8>, name: &RoutingValue, value: Option<(ValueKind,
     let text = value.filter(|(_, text)| text.len() <= LONGEST_NAME).and_then(|(kind, text)| {
         let (word, _) = KINDS.iter().find(|(_, it)| *it == kind)?;
         match kind {
-            ValueKind::NULL | ValueKind::Unreadable => Some((*word).to_owned()),
+            ValueKind::NULL | ValueKind::Unknown(_) => Some((*word).to_owned()),
             _ => Some(format!("{word} {}", str::from_utf8(text).ok()?)),
         }
     });
@@ -126,6 +133,7 @@ pub(super) fn write_values(
     let mut reader = MessageReader::new(context, Some(request), &[], buffers);
     for value in plan.rules.written_values() {
         match value.name.selector() {
+            _ if context.table.is_unsent(value, context.row) => {}
             _ if is_hidden(plan, &value.name) => write_value(out, &value.name, None),
             Some(Selector::Field(_)) => {}
             Some(Selector::Header(_)) if request.headers.is_empty() => {}
@@ -135,6 +143,30 @@ pub(super) fn write_values(
         }
     }
     out.extend_from_slice(&message.kept_values().field_headers);
+}
+
+/// Appends a header for each value that routing reads and the server has not sent.
+pub(super) fn write_unsent(
+    out: &mut Vec<u8>,
+    message: &TransformedMessage<'_, impl SourceMessage>,
+) {
+    let route = message.route;
+    let values = route.rules.plan.rules.values().iter();
+    let values = values.filter(|value| route.table.is_unsent(value, message));
+    let mut names = Vec::from_iter(values.map(|value| value.name.clone()));
+    let key = route.doubt_about_key(message).map(|doubt| doubt.value);
+    let key = key.filter(|key| !names.contains(key));
+    names.extend(key);
+    for name in names {
+        encode_header(out, &format!("{PREFIX}{name}"), UNSENT);
+    }
+}
+
+impl DeadLetterMessage<'_> {
+    /// Whether the server had not sent this value.
+    pub(super) fn lacks(&self, name: &RoutingValue) -> bool {
+        self.header(&format!("{PREFIX}{name}")) == Some(UNSENT)
+    }
 }
 
 /// A value that a letter has given, with its kind.
@@ -150,8 +182,7 @@ pub(super) struct LetterReader<'l, 'a> {
     letter: &'l DeadLetterMessage<'a>,
     /// The payload as the written rules see it, if the transforms have not changed it since.
     unedited_payload: Option<&'l [u8]>,
-    /// Written rules read a column from the payload only if that is an envelope. Keys such as
-    /// `topic_column` read it from any JSON payload, as they did in earlier releases.
+    /// Whether the rules are written ones, which can tell NULL from the name of the default.
     serves_written_rules: bool,
     /// The values that have been looked up, by their number.
     values: Vec<Option<Found>>,
@@ -185,6 +216,9 @@ impl<'l, 'a> LetterReader<'l, 'a> {
 
     fn look_up(&self, name: &RoutingValue) -> Option<Found> {
         let letter = self.letter;
+        if letter.lacks(name) {
+            return None;
+        }
         if let (Some(selector @ Selector::Field(_)), Some(payload)) =
             (name.selector(), self.unedited_payload)
         {
@@ -225,6 +259,10 @@ impl<'l, 'a> LetterReader<'l, 'a> {
             RoutingValue::Topic => {
                 Some(found(Some(letter.mqtt_topic()))).filter(|(_, text)| !text.is_empty())
             }
+            RoutingValue::TopicLevel(level) => {
+                let topic = letter.mqtt_topic();
+                (!topic.is_empty()).then(|| found(topic_level(&topic, *level)))
+            }
             RoutingValue::Stream | RoutingValue::Path => None,
         }
     }
@@ -237,7 +275,7 @@ impl<'l, 'a> LetterReader<'l, 'a> {
         }
         let parts = MessageParts::of(self.plan, letter.payload, letter.own_headers);
         let value = parts.any_depth(selector);
-        let is_absent = matches!(value.kind, ValueKind::NULL | ValueKind::Unreadable);
+        let is_absent = matches!(value.kind, ValueKind::NULL | ValueKind::Unknown(_));
         let is_unknown = match selector {
             // A request may have had the header.
             Selector::Header(_) => is_absent && self.plan.has_forms,
@@ -274,19 +312,20 @@ impl<'l, 'a> LetterReader<'l, 'a> {
             )
         };
         let is_unchanged = routed_then == routed_by(self.plan);
-        let is_row = self.plan.has_columns_in_payload && !self.plan.splits();
-        let may_read_payload = !self.serves_written_rules || is_row && self.has_original_fields();
-        is_unchanged
-            .then(from_names)
-            .flatten()
+        // The header has only a part of an invalid name, and a value may equal the default.
+        let is_whole = letter.reason() != Some(Reason::InvalidName.as_str());
+        let named = match self.serves_written_rules {
+            true => from_names().filter(|(kind, _)| is_whole && *kind != ValueKind::NULL),
+            false => from_names().filter(|_| is_unchanged),
+        };
+        named
             .or_else(|| {
                 let is_header = self.plan.columns.headers.iter().any(|header| header == name);
                 Some(found(Some(letter.own_header(name).filter(|_| is_header)?)))
             })
             .or_else(|| {
-                column_in_payload(letter.payload, name).filter(|_| may_read_payload).map(found)
+                letter.proven_column(name, &[Spelling::Same, Spelling::Converted]).map(found)
             })
-            .or_else(|| from_names().filter(|_| self.serves_written_rules))
     }
 }
 
@@ -298,15 +337,4 @@ impl ValueReader for LetterReader<'_, '_> {
         let (kind, text) = self.values[value.number].as_ref().ok_or(Undecided::UnknownValue)?;
         Ok((*kind, text))
     }
-}
-
-/// The text of a column in any layout of a row. `Some(None)` is NULL.
-pub(super) fn column_in_payload(payload: &[u8], name: &str) -> Option<Option<String>> {
-    let json: Value = serde_json::from_slice(payload).ok()?;
-    let rows = ["/data", "/data/data", "/after", "/old_data", "/before", ""];
-    Some(match rows.into_iter().find_map(|row| json.pointer(row)?.get(name))? {
-        Value::Null => None,
-        Value::String(text) => Some(text.clone()),
-        other => Some(other.to_string()),
-    })
 }

@@ -1,5 +1,5 @@
-//! A cache in front of the destination table or the rules, for names of typical length. Names are
-//! stored inline as a few words, so a lookup follows no pointer and makes no call.
+//! A cache in front of the destination table, for names of typical length. Names are stored inline
+//! as a few words, so a lookup follows no pointer and makes no call.
 //!
 //! The cache is cleared when entries are removed. Names that hash to the same entry evict each
 //! other, which at worst costs one table lookup per row.
@@ -13,7 +13,7 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The last result for each cache entry.
 #[derive(Debug)]
-pub(in crate::fanout) struct Recent<V: Copy>(Box<[Cell<Seat<V>>; SEATS]>);
+pub(super) struct Recent<V: Copy>(Box<[Cell<Seat<V>>; SEATS]>);
 
 /// Two names, such as a stream and a topic, and their result.
 type Seat<V> = (Name, Name, V);
@@ -38,12 +38,11 @@ impl<V: Copy> Recent<V> {
         self.0.iter().for_each(|seat| seat.set((NO_NAME, NO_NAME, seat.get().2)));
     }
 
-    /// The cached result of `look_up` for these names, if there is one that `is_valid`.
+    /// The cached result of `look_up` for these names.
     #[inline(always)]
     pub fn find(
         &self,
         (stream, topic): (&[u8], &[u8]),
-        is_valid: impl FnOnce(V) -> bool,
         look_up: impl FnOnce() -> Option<V>,
     ) -> Option<V> {
         let Some(stream) = Name::of(stream) else { return look_up() };
@@ -51,9 +50,7 @@ impl<V: Copy> Recent<V> {
         let hash = topic.hash(stream.hash(0));
         let seat = &self.0[(hash >> (u64::BITS - SEATS.ilog2())) as usize];
         match seat.get() {
-            (one, other, found) if one == stream && other == topic && is_valid(found) => {
-                Some(found)
-            }
+            (one, other, found) if one == stream && other == topic => Some(found),
             _ => look_up().inspect(|found| seat.set((stream, topic, *found))),
         }
     }

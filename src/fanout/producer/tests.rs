@@ -72,7 +72,9 @@ impl World {
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, _) => {
                 (dest, choice, None)
             }
-            Routed::Unmatched(dest) => (dest, self.producer.any_partition(dest), None),
+            Routed::Unmatched(dest) | Routed::SetAside(dest) => {
+                (dest, self.producer.any_partition(dest), None)
+            }
             Routed::DeadLetter(dest, reason) => {
                 (dest, self.producer.any_partition(dest), Some(reason))
             }

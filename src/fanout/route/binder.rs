@@ -6,15 +6,19 @@ use std::sync::Arc;
 
 use super::bound::{Place, Shortcut, SourceRules};
 use super::key::PartitionKeyRule;
-use super::quick::QuickRules;
 use super::{AdmissionVerdict, BoundRoute, RouteError, WRITTEN_RULES, admit_destination};
 use crate::batch::TopicName;
 use crate::config::rules::{Rule, RuleOrigin, RuleValue, TemplatePiece};
-use crate::config::{DeliveryPlan, KeyEncoding, PartitionBy, TableName};
+use crate::config::{
+    DeliveryPlan, Edit, FieldTransform, KeyEncoding, PartitionBy, Selector, TableName, Transform,
+};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::naming::{BoundTable, RoutingColumn, Stripped, is_blank};
 use crate::fanout::rules::{RuleList, RuleMatcher};
-use crate::fanout::transform::Transforms;
+use crate::fanout::transform::{Transforms, hides_column};
+
+/// The keys of the envelopes under which a payload has the columns of its row.
+const ROW_KEYS: [&str; 4] = ["data", "old_data", "after", "before"];
 
 /// Binds the rules of one source to its tables.
 #[derive(Debug)]
@@ -25,15 +29,15 @@ pub(super) struct RouteBinder {
     basic_route: BoundRoute,
     /// The routing columns that each table has had, by schema and table name.
     columns_seen: BTreeMap<(String, String), BTreeSet<String>>,
-    /// The number of routes so far that have a quick path.
-    quick_routes: u64,
 }
 
 impl RouteBinder {
     pub fn new(plan: Arc<DeliveryPlan>, destinations: &mut Destinations) -> RouteBinder {
         let set = &plan.rules;
         let mut place_of = |rule: &Rule| {
-            let Some(destination) = &rule.destination else { return Some(Place::Dropped) };
+            let Some(destination) = &rule.destination else {
+                return Some(place_without_topic(rule));
+            };
             let to = destination.literal()?;
             let verdict = admit_destination(&plan.routing.admission, destinations, &to);
             Some(Place::Topic(to, verdict))
@@ -51,11 +55,10 @@ impl RouteBinder {
             reads_headers: set.written_headers().next().is_some(),
             plan: plan.clone(),
         };
-        // A rule that can refuse a message needs the handling of a transform that does.
-        let has_transforms = !plan.transforms.is_empty() || set.has_searches();
+        let has_transforms = !plan.transforms.is_empty();
         let basic_route = BoundRoute {
             shortcut: Shortcut::None,
-            quick_rules: None,
+            shortcut_after_rules: None,
             partition_key_rule: PartitionKeyRule::None,
             stripped: Stripped::default(),
             rules: Arc::new(rules),
@@ -66,8 +69,9 @@ impl RouteBinder {
             table: Arc::default(),
             transforms: has_transforms.then(|| Arc::new(Transforms::new(plan.clone()))),
             pinned_values: None,
+            pinned_refusal: None,
         };
-        RouteBinder { plan, basic_route, columns_seen: BTreeMap::new(), quick_routes: 0 }
+        RouteBinder { plan, basic_route, columns_seen: BTreeMap::new() }
     }
 
     pub fn remember_columns(
@@ -143,7 +147,7 @@ impl RouteBinder {
                     let verdict = admit_destination(&plan.routing.admission, destinations, &to);
                     Place::Topic(to, verdict)
                 }
-                None => Place::Dropped,
+                None => place_without_topic(rule),
             };
             route.certain_rule = Some(index);
             reachable.clear();
@@ -151,31 +155,13 @@ impl RouteBinder {
         let of_keys = reachable.partition_point(|index| *index < set.written().len());
         let of_keys = reachable.split_off(of_keys);
         let first_of_keys = of_keys.first().map(|index| &set.all()[*index]);
-        route.quick_rules = self.quick_rules(&route, &reachable);
+        let reads_column =
+            |index: &usize| set.all()[*index].values().any(|it| route.table.column(it).is_some());
+        let is_quick = route.transforms.is_none() && reachable.iter().any(reads_column);
+        route.shortcut_after_rules = is_quick.then_some(Shortcut::None);
         route.written = Arc::new(RuleList::new(set, reachable));
         route.of_keys = Arc::new(RuleList::new(set, of_keys));
         Ok(self.finish(route, first_of_keys))
-    }
-
-    /// Prepares the quick path for a route with these written rules, if they read a column and no
-    /// transform follows them.
-    fn quick_rules(&mut self, route: &BoundRoute, written: &[usize]) -> Option<QuickRules> {
-        let rules = written.iter().map(|index| &self.plan.rules.all()[*index]);
-        let values = rules.flat_map(|rule| {
-            rule.conditions.iter().map(|condition| &condition.value).chain(rule.name_values())
-        });
-        let indexes =
-            BTreeSet::from_iter(values.filter_map(|it| Some(route.table.column(it)?.index)));
-        if indexes.is_empty() || route.transforms.is_some() {
-            return None;
-        }
-        let mut ascending = indexes.iter().copied();
-        self.quick_routes += 1;
-        Some(QuickRules {
-            route_number: self.quick_routes,
-            deciding_columns: (indexes.len() <= 2).then(|| [ascending.next(), ascending.next()]),
-            otherwise: Shortcut::None,
-        })
     }
 
     /// Finds the columns of the rules and of the partition key. `reachable` has the rules that the
@@ -229,7 +215,17 @@ impl RouteBinder {
         // The default key is the row's own, which the description of a row has already.
         let is_chosen = key_column.is_some() || routing.partition_by != PartitionBy::Auto;
         let key_columns = key.key_column_indexes().iter().filter(|_| is_chosen);
+        let carrier_of = |value: &RuleValue| carrier(&self.plan, value.name.selector()?, index_of);
+        let sends_rows = sends_whole_rows(&self.plan);
+        let in_payload = columns
+            .iter()
+            .enumerate()
+            .filter(|(_, (name, _))| sends_rows && !hides_column(&self.plan.transforms, name));
+        let in_payload =
+            in_payload.map(|(at, (name, _))| (RoutingColumn::new(at), (*name).to_owned()));
         let bound = BoundTable {
+            carriers: set.values().iter().map(carrier_of).collect(),
+            payload_columns: in_payload.collect(),
             name: (!name.is_empty()).then_some(TableName { schema: table.0, name: table.1 }),
             columns: set.values().iter().map(column_of).collect(),
             destination_columns,
@@ -258,10 +254,46 @@ impl RouteBinder {
         };
         if !route.has_written_rules() {
             route.shortcut = shortcut;
-        } else if let Some(quick) = &mut route.quick_rules {
-            quick.otherwise = shortcut;
+        } else if let Some(after_rules) = &mut route.shortcut_after_rules {
+            *after_rules = shortcut;
         }
         route
+    }
+}
+
+fn place_without_topic(rule: &Rule) -> Place {
+    if rule.sets_aside { Place::SetAside } else { Place::Dropped }
+}
+
+/// Whether a payload has a whole row after the transforms, and not just what one column has.
+fn sends_whole_rows(plan: &DeliveryPlan) -> bool {
+    let keeps_row = |transform: &Transform| match transform {
+        Transform::Split(_) => false,
+        Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
+            path.iter().all(|key| ROW_KEYS.contains(&key.as_str()))
+        }
+        _ => true,
+    };
+    plan.has_columns_in_payload && plan.transforms.iter().all(keeps_row)
+}
+
+/// The index of the column from which this field or header of a row's message comes.
+fn carrier(
+    plan: &DeliveryPlan,
+    selector: &Selector,
+    index_of: impl Fn(&str) -> Option<usize>,
+) -> Option<usize> {
+    match selector {
+        Selector::Header(name) => {
+            index_of(plan.columns.headers.iter().find(|it| it.eq_ignore_ascii_case(name))?)
+        }
+        Selector::Field(path) if plan.has_columns_in_payload => {
+            let is_row_key = |key: &&String| ROW_KEYS.contains(&key.as_str());
+            let envelope = path[..path.len() - 1].iter().take_while(is_row_key).count();
+            // A column may itself be called `data`.
+            path[envelope.min(1)..=envelope].iter().rev().find_map(|key| index_of(key))
+        }
+        Selector::Field(_) => None,
     }
 }
 

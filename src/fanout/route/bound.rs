@@ -7,11 +7,10 @@
 use std::sync::Arc;
 
 use super::key::PartitionKeyRule;
-use super::quick::QuickRules;
 use super::{AdmissionVerdict, Columns};
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
-use crate::config::rules::{Rule, RuleOrigin};
+use crate::config::rules::{Cause, RoutingValue, Rule, RuleOrigin, ValueKind};
 use crate::fanout::dead_letter::KeptValues;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::naming::{BoundTable, NameConversion, Stripped};
@@ -19,7 +18,9 @@ use crate::fanout::partition::{self, PartitionRequest};
 use crate::fanout::rules::message::{
     ColumnReader, FieldBuffers, MessageContext, MessageOrigin, MessageReader,
 };
-use crate::fanout::rules::{FilledNames, RuleList, RuleMatch, RuleMatcher, Undecided, ValueReader};
+use crate::fanout::rules::{
+    Doubt, FilledNames, RuleList, RuleMatch, RuleMatcher, Undecided, ValueReader,
+};
 use crate::fanout::transform::Transforms;
 
 /// What becomes of a message, as far as that is known before the message is read.
@@ -28,6 +29,8 @@ pub(in crate::fanout) enum Place {
     Topic(TopicName, AdmissionVerdict),
     /// A rule drops it.
     Dropped,
+    /// A rule makes a dead letter of it.
+    SetAside,
     /// It has no destination, so `on_missing_destination` applies.
     Missing,
 }
@@ -94,7 +97,10 @@ impl Intent<'_> {
     /// Whether admission may drop the message or make a dead letter of it.
     pub(in crate::fanout) fn may_be_refused(&self) -> bool {
         use AdmissionVerdict::Refused;
-        matches!(self.target, Target::Named(..) | Target::Fixed(Place::Topic(_, Refused(..))))
+        matches!(
+            self.target,
+            Target::Named(..) | Target::Fixed(Place::Topic(_, Refused(..)) | Place::SetAside)
+        )
     }
 }
 
@@ -120,8 +126,9 @@ pub(super) enum Shortcut {
 pub struct BoundRoute {
     /// The shortcut for every row.
     pub(super) shortcut: Shortcut,
-    /// Set if written rules may be able to decide by the row's columns alone.
-    pub(super) quick_rules: Option<QuickRules>,
+    /// The shortcut for a row that matches no written rule. It is set if those may be able to
+    /// decide by the row's columns alone.
+    pub(super) shortcut_after_rules: Option<Shortcut>,
     pub(super) partition_key_rule: PartitionKeyRule,
     pub(super) stripped: Stripped,
     pub(in crate::fanout) rules: Arc<SourceRules>,
@@ -137,6 +144,8 @@ pub struct BoundRoute {
     pub(in crate::fanout) transforms: Option<Arc<Transforms>>,
     /// For a pinned route, the values of the row whose place it has.
     pub(in crate::fanout) pinned_values: Option<KeptValues>,
+    /// For a pinned route, why the place of that row is undecided, if it is.
+    pub(in crate::fanout) pinned_refusal: Option<Cause>,
 }
 
 impl BoundRoute {
@@ -165,6 +174,30 @@ impl BoundRoute {
         }
     }
 
+    /// Like [`BoundRoute::wish_among`], but `None` if the server has not sent the key.
+    #[inline(always)]
+    pub(super) fn known_wish(
+        &self,
+        partitions: u32,
+        row: &impl Columns,
+    ) -> Option<PartitionRequest> {
+        let request = self.wish_among(partitions, row);
+        let is_unknown =
+            request == PartitionRequest::Balanced && self.partition_key_rule.is_unsent(row);
+        (!is_unknown).then_some(request)
+    }
+
+    /// The doubt about a row whose `partition_key_column` the server has not sent.
+    #[inline]
+    pub(in crate::fanout) fn doubt_about_key(&self, row: &impl Columns) -> Option<Doubt> {
+        if !self.partition_key_rule.is_unsent(row) {
+            return None;
+        }
+        let column = self.rules.plan.routing.partition_key_column.clone()?;
+        let value = Arc::new(RoutingValue::Column(column));
+        Some(Doubt { rule: None, value, cause: Cause::NotSent })
+    }
+
     /// The index and name of each column that decides where a row goes.
     pub(crate) fn columns_read_by_routing(&self) -> impl Iterator<Item = (usize, &str)> {
         self.table.routing_columns()
@@ -177,7 +210,7 @@ impl BoundRoute {
         conversion_at: impl Fn(usize) -> Option<NameConversion>,
     ) -> BoundRoute {
         Arc::make_mut(&mut self.table).set_conversions(&conversion_at);
-        let after_rules = self.quick_rules.as_mut().map(|quick| &mut quick.otherwise);
+        let after_rules = self.shortcut_after_rules.as_mut();
         for shortcut in [&mut self.shortcut].into_iter().chain(after_rules) {
             if let Shortcut::Columns { indexes, .. } = &shortcut
                 && indexes.iter().flatten().any(|index| conversion_at(*index).is_some())
@@ -220,43 +253,65 @@ impl BoundRoute {
         }
     }
 
-    /// Tries the rules of `list`.
+    /// Tries the rules of `list`, and adds the values that they could not read to `doubts`.
     #[inline]
     pub(in crate::fanout) fn choose(
         &self,
         list: &RuleList,
         reader: &mut impl ValueReader,
+        doubts: &mut Vec<Doubt>,
     ) -> Result<Option<Choice>, Undecided> {
         let matcher = &self.rules.matcher;
-        let Some(RuleMatch { rule, names }) = matcher.first_match(list, reader)? else {
+        let Some(RuleMatch { rule, names }) = matcher.first_match(list, reader, doubts)? else {
             return Ok(None);
         };
-        let key_hash = match &matcher.set.all()[rule].partition_key {
-            Some(key) => reader.key(key)?.map(partition::hash),
-            None => None,
+        let Some(key) = &matcher.set.all()[rule].partition_key else {
+            return Ok(Some(Choice { rule, names, key_hash: None }));
         };
+        let key_hash = reader.key(key)?.map(partition::hash);
+        if key_hash.is_none()
+            && let (ValueKind::Unknown(cause), _) = reader.read(key)?
+        {
+            doubts.push(Doubt::new(rule, key, cause));
+        }
         Ok(Some(Choice { rule, names, key_hash }))
     }
 
-    /// Tries the written rules on the columns of a row. The outer `None` says that they need more.
+    /// Tries the written rules on the columns of a row. The outer `None` says that they need more,
+    /// or that one of them is undecided.
     #[inline(always)]
     pub(in crate::fanout) fn choose_by_columns(
         &self,
         row: &impl Columns,
     ) -> Option<Option<Choice>> {
-        self.quick_rules.as_ref()?;
-        self.choose(&self.written, &mut ColumnReader { table: &self.table, row }).ok()
+        self.shortcut_after_rules.as_ref()?;
+        let mut doubts = Vec::new();
+        let choice =
+            self.choose(&self.written, &mut ColumnReader::new(&self.table, row), &mut doubts);
+        choice.ok().filter(|_| doubts.is_empty())
     }
 
-    /// Tries the rules of `topic_column` and similar keys, which read nothing but the row.
+    /// Tries the rules of `topic_column` and similar keys, which read nothing but the row. A column
+    /// that the server has not sent gives the default, so no message may be sent by this choice.
     #[inline]
     pub(crate) fn choose_by_keys(&self, row: &dyn Columns) -> Option<Choice> {
+        self.choose_by_keys_with_doubts(row, &mut Vec::new())
+    }
+
+    /// Like [`BoundRoute::choose_by_keys`], and adds each such column to `doubts`.
+    #[inline]
+    pub(in crate::fanout) fn choose_by_keys_with_doubts(
+        &self,
+        row: &dyn Columns,
+        doubts: &mut Vec<Doubt>,
+    ) -> Option<Choice> {
         if self.of_keys.is_empty() {
             return None;
         }
         let context = MessageContext { table: &self.table, row, origin: MessageOrigin::Unknown };
         let buffers = &mut FieldBuffers::default();
-        self.choose(&self.of_keys, &mut MessageReader::new(context, None, &[], buffers)).ok()?
+        let mut reader = MessageReader::new(context, None, &[], buffers);
+        self.choose(&self.of_keys, &mut reader, doubts).ok()?
     }
 
     /// The index of the rule that places a message for which the rules have made this choice.

@@ -79,6 +79,16 @@ impl PartitionKeyRule {
         }
     }
 
+    /// Whether the key is a column that the server has not sent in this row.
+    #[inline]
+    pub fn is_unsent(&self, row: &impl Columns) -> bool {
+        match self {
+            PartitionKeyRule::Column { index, .. }
+            | PartitionKeyRule::NumberOrBlank { index, .. } => row.is_unsent(*index),
+            _ => false,
+        }
+    }
+
     pub fn partition_request(&self, row: &impl Columns) -> PartitionRequest {
         match self {
             PartitionKeyRule::None => PartitionRequest::Balanced,

@@ -41,6 +41,7 @@ impl PinnedRoutes<'_> {
         BoundRoute {
             certain_rule: model.rule_index(),
             pinned_values: Some(model.decisions.kept_values.clone()),
+            pinned_refusal: model.decisions.unreadable_and_refused.and_then(|it| it.undecided()),
             ..pinned(model.route, place, partition)
         }
     }
@@ -117,7 +118,7 @@ fn is_meant_for_truncate(rule: &Rule) -> bool {
 fn pinned(route: &BoundRoute, place: Place, partition: PartitionRequest) -> BoundRoute {
     BoundRoute {
         shortcut: Shortcut::None,
-        quick_rules: None,
+        shortcut_after_rules: None,
         partition_key_rule: PartitionKeyRule::Pinned(partition),
         written: Arc::default(),
         of_keys: Arc::default(),

@@ -8,10 +8,13 @@ use std::sync::OnceLock;
 use aho_corasick::AhoCorasick;
 use hashbrown::HashMap;
 
-use crate::config::rules::{RuleSet, ValueTest, Wildcard};
+use crate::config::rules::{Condition, RuleSet, ValueTest, Wildcard};
 
 /// Up to this many bytes in all, each pattern searches the value by itself.
 const MAX_SEPARATE_SEARCH_BYTES: usize = 16 << 10;
+/// The estimated time for a byte of the value, and for each part that is found or waited for.
+const NANOS_PER_BYTE: usize = 3;
+const NANOS_PER_STEP: usize = 15;
 
 /// Whether each pattern matches a value, by the pattern's number.
 pub(super) struct PatternMatches(Vec<bool>);
@@ -43,7 +46,7 @@ impl LongValueMatcher {
         let mut patterns = Vec::new();
         let mut parts = Vec::new();
         let mut searches = 0;
-        for test in conditions.flat_map(|condition| &condition.tests) {
+        for test in conditions.flat_map(Condition::simple_tests) {
             let ValueTest::Pattern(pattern) = test else { continue };
             searches += usize::from(!pattern.inner_parts().is_empty());
             if pattern.inner_parts().is_empty() || numbers.contains_key(pattern) {
@@ -72,8 +75,10 @@ impl LongValueMatcher {
     }
 
     /// Each pattern waits for its next part, and takes the first occurrence after the previous one.
+    /// Returns `None` if that takes longer than `nanos_left`.
     #[cold]
-    pub fn matches(&self, text: &[u8]) -> PatternMatches {
+    pub fn matches(&self, text: &[u8], nanos_left: &mut usize) -> Option<PatternMatches> {
+        *nanos_left = nanos_left.checked_sub(text.len() * NANOS_PER_BYTE)?;
         let finder = self.finder.get_or_init(|| {
             AhoCorasick::new(&self.parts).expect("a configuration is too small to overflow it")
         });
@@ -87,6 +92,7 @@ impl LongValueMatcher {
         }
         for found in finder.find_overlapping_iter(text) {
             let waiting = std::mem::take(&mut waiting_for_part[found.pattern().as_usize()]);
+            *nanos_left = nanos_left.checked_sub((1 + waiting.len()) * NANOS_PER_STEP)?;
             for (number, mut progress) in waiting {
                 if found.end() > progress.rest.end {
                     continue;
@@ -101,6 +107,6 @@ impl LongValueMatcher {
                 }
             }
         }
-        PatternMatches(matches)
+        Some(PatternMatches(matches))
     }
 }

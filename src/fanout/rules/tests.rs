@@ -76,7 +76,8 @@ fn the_first_rule_that_matches_decides() {
         (r#""debug.order""#, "7", "5000", "1 drop"),
         (r#""refund.made""#, "7", "1000.5", "2 s/large"),
         (r#""order.paid""#, "7", "1000", "3 tenant-7/events.order.paid"),
-        (r#""order.paid""#, "true", r#""5000""#, "3 tenant-true/events.order.paid"),
+        (r#""order.paid""#, "true", r#""5000""#, "2 s/large"),
+        (r#""order.paid""#, "true", r#""many""#, "3 tenant-true/events.order.paid"),
         (r#""login""#, "null", "5000", "0 s/other"),
         (r#"" ""#, "7", "5000", "0 s/other"),
     ] {
@@ -107,18 +108,29 @@ fn a_row_that_matches_no_rule_follows_the_other_keys() {
 fn each_form_of_a_condition_is_tried_on_each_kind_of_value() {
     let payloads = [r#"{"a":7}"#, r#"{"a":"\u0037"}"#, r#"{"a":[7]}"#, r#"{"a":null}"#, "{}", "7x"];
     for (when, expected) in [
-        ("'field.a' = 7", "yy...."),
-        ("'field.a' = '*'", "yy...."),
-        ("'field.a' = { equals = 7 }", "y....."),
-        ("'field.a' = { between = [7, 8] }", "y....."),
-        ("'field.a' = { regex = '^7$' }", ".y...."),
-        ("'field.a' = ['is_array', 'is_null']", "..yyy."),
-        ("'field.a' = 'is_not_null'", "yyy..."),
+        ("'field.a' = 7.0", "yyh..h"),
+        ("'field.a' = '*'", "yyh..h"),
+        ("'field.a' = { equals = 7 }", "yyh..h"),
+        ("'field.a' = { between = [7, 8] }", "yyh..h"),
+        ("'field.a' = { at_least = 7, less_than = 7.00000000000000000001 }", "yyh..h"),
+        ("'field.a' = { at_most = 7, not = [7, 8] }", "..h..h"),
+        ("'field.a' = { not = '8' }", "yyhyyh"),
+        ("'field.a' = { regex = '^7$' }", "yyh..h"),
+        ("'field.a' = { contains = 7 }", "yyy..h"),
+        ("'field.a[0]' = 7", "..y..h"),
+        ("'field.a.b' = 'is_null'", "yyhyyh"),
+        ("'field.a' = ['is_array', 'is_null']", "..yyyh"),
+        ("'field.a' = 'is_not_null'", "yyy..h"),
+        ("'field.a' = 7, path = '/other'", "......"),
         ("'header.x-kind' = { greater_than = 6 }, path = '/*'", "yyyyyy"),
         ("'header.absent' = '*'", "......"),
     ] {
         let plan = source(FILE, &format!("[[rules]]\nwhen = {{ {when} }}\ndrop = true"));
-        let mark = |payload| if of_payload(&plan, payload) == "1 drop" { 'y' } else { '.' };
+        let mark = |payload| match of_payload(&plan, payload).as_str() {
+            "1 drop" => 'y',
+            "0 hold" => 'h',
+            _ => '.',
+        };
         assert_eq!(String::from_iter(payloads.map(mark)), expected, "{when}");
     }
 }
@@ -146,7 +158,8 @@ fn one_pass_over_a_long_value_gives_the_result_of_each_pattern() {
         let plan = file_source(&format!("[[rules]]\nwhen.path = {patterns:?}\ndrop = true"));
         let matcher = LongValueMatcher::new(&plan.rules);
         for text in [(); 20].map(|()| text_of(b"ab", 14)) {
-            let matches = matcher.matches(text.as_bytes());
+            let mut nanos_left = usize::MAX;
+            let matches = matcher.matches(text.as_bytes(), &mut nanos_left).unwrap();
             for test in &plan.rules.written()[0].conditions[0].tests {
                 let ValueTest::Pattern(pattern) = test else { panic!("{test:?}") };
                 if !pattern.inner_parts().is_empty() {
@@ -163,11 +176,76 @@ fn one_pass_over_a_long_value_gives_the_result_of_each_pattern() {
 }
 
 #[test]
-fn a_message_that_would_be_searched_too_often_is_refused() {
-    let rule = |n| format!("[[rules]]\nwhen.'field.a' = {{ contains = 'x{n}' }}\ndrop = true\n");
-    let plan = source(FILE, &String::from_iter((0..64).map(rule)));
-    let of_size = |size| of_payload(&plan, &format!(r#"{{"a":"{}"}}"#, "a".repeat(size)));
-    assert_eq!([of_size(1 << 20), of_size((1 << 20) + 1)], ["0 s/other", "0 hold"]);
+fn the_limit_on_searches_follows_their_time() {
+    let payload = format!(r#"{{"a":"{}"}}"#, "a".repeat(1 << 20));
+    let overlapping = Vec::from_iter((1..100).map(|n| format!("*{}*b*", "a".repeat(n))));
+    for (test, count, expected) in [
+        ("{ contains = 'x' }".to_owned(), 100, "0 s/other"),
+        ("{ regex = '[xy]{30}' }".to_owned(), 1, "0 hold"),
+        ("{ regex = '^[xy]{30}' }".to_owned(), 100, "0 s/other"),
+        (format!("{overlapping:?}"), 1, "0 hold"),
+    ] {
+        let rule = format!("[[rules]]\nwhen.'field.a' = {test}\ntopic = 't'\n");
+        assert_eq!(of_payload(&source(FILE, &rule.repeat(count)), &payload), expected, "{test}");
+    }
+}
+
+#[test]
+fn an_undecided_rule_lets_a_message_reach_a_topic_but_no_drop() {
+    let errors = "[[rules]]\nwhen.'field.level' = 'error'\ntopic = 'errors'\n";
+    for (rest, expected) in [
+        (String::new(), "0 s/other"),
+        ("[[rules]]\ndrop = true".to_owned(), "0 hold"),
+        (format!("[[rules]]\ndrop = true{DEAD_LETTERS}"), "0 dead_letter"),
+        (format!("[[rules]]\ndead_letter = true{DEAD_LETTERS}"), "2 dead_letter"),
+        ("[sources.x.routing.admission]\non_missing_destination = 'drop'".to_owned(), "0 hold"),
+    ] {
+        let plan = source(FILE, &format!("{errors}{rest}"));
+        assert_eq!(of_payload(&plan, r#"{"level":"error","n":NaN}"#), expected, "{rest}");
+    }
+}
+
+#[test]
+fn the_index_finds_the_rule_that_trying_each_one_finds() {
+    let tests = ["'a'", "'ab'", "'a*'", "'ab*'", "'*b'", "['b', 'ab*']", "7", "{ not = 'a' }"];
+    let texts = ["a", "ab", "abb", "b", "7.0", "c"];
+    for seed in 0..100 {
+        let rng = &mut fastrand::Rng::with_seed(seed);
+        let mut rules = String::new();
+        for _ in 0..rng.usize(1..20) {
+            rules += "[[rules]]\ntopic = 't'\n";
+            for name in &["x", "y", "z"][rng.usize(..2)..rng.usize(2..4)] {
+                rules += &format!("when.'field.{name}' = {}\n", rng.choice(tests).unwrap());
+            }
+        }
+        let plan = source(FILE, &rules);
+        for _ in 0..20 {
+            let [x, y, z] = [(); 3].map(|()| rng.choice(texts).unwrap());
+            let first = plan.delivery.rules.written().iter().position(|rule| {
+                rule.conditions.iter().all(|it| match it.value.name.to_string().as_str() {
+                    "field.x" => it.holds_for(x),
+                    "field.y" => it.holds_for(y),
+                    _ => it.holds_for(z),
+                })
+            });
+            let expected = first.map_or("0 s/other".to_owned(), |at| format!("{} s/t", at + 1));
+            let payload = format!(r#"{{"x":"{x}","y":"{y}","z":"{z}"}}"#);
+            assert_eq!(of_payload(&plan, &payload), expected, "seed {seed}: {payload}");
+        }
+    }
+}
+
+#[test]
+fn a_rule_reads_the_levels_of_an_mqtt_topic() {
+    let plan = source(
+        "kind = 'mqtt'\nbroker_url = 'mqtt://127.0.0.1'\nsubscriptions = [{ filter = 'a/#' }]",
+        "[[rules]]\nwhen.'topic.2' = 'is_null'\ntopic = 'e.{topic.1}'",
+    );
+    for (topic, expected) in [("a/hall", "1 s/e.hall"), ("a/hall/door", "0 s/other")] {
+        let (payload, from) = (Some("1".to_owned()), Some(topic.to_owned()));
+        let explained = explain(&plan, &Sample { payload, from, ..Sample::default() }).unwrap();
+        assert_eq!(shown(&explained), expected);
+    }
 }
 
 /// A row with the columns `kind` and `user`, whose payload has neither.
@@ -207,6 +285,7 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
         "[[rules]]\nwhen = { 'column.kind' = 'debug' }\ndrop = true\n\
          [[rules]]\ntopic = 'no.{column.kind}'\npartition_key = 'column.user'",
     );
+    let golden = GOLDEN.replace("2fb8091952a9dec7", &format!("{:016x}", plan.rules.fingerprint));
     let mut producer = Producer::new(plan);
     let mut writer = BatchWriter::new(&mut producer, usize::MAX, false);
     let route = writer.bind_table_route("public", "events", &[("kind", false), ("user", true)]);
@@ -223,7 +302,7 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
     let headers = crate::iggy_wire::build::user_headers(message.user_headers());
     let headers =
         headers.map(|it| format!("{}: {}\n", it.key.escape_ascii(), it.value.escape_ascii()));
-    assert_eq!(String::from_iter(headers), GOLDEN);
+    assert_eq!(String::from_iter(headers), golden);
 
     let letter = DeadLetterMessage::parse(message.payload(), message.user_headers());
     for (rule, expected) in [
@@ -232,6 +311,7 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
         ("when = { 'column.user' = 'u*' }\ndrop = true", Err("dropped_by_rule")),
         ("when = { 'column.kind' = 'x' }\ntopic = 'x'", Ok(vec!["s/other"])),
         ("topic = 'no.{column.user}'", Err("denylist")),
+        ("dead_letter = true", Err("set_aside")),
         ("topic = '{column.tenant}'", Err("value_not_recorded")),
         // The payload's field of that name is not the column.
         ("topic = '{column.total}'", Err("value_not_recorded")),
@@ -243,7 +323,6 @@ fn a_dead_letter_has_the_values_that_a_replay_needs() {
     }
 }
 
-/// Two tables have the same values and different rules, so their cached results must not mix.
 #[test]
 fn the_quick_path_for_columns_agrees_with_the_general_one() {
     let plan = source(

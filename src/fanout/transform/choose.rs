@@ -1,20 +1,13 @@
 //! Runs the rules of a route at their points among the transforms, and keeps the values that a dead
 //! letter will need after the transforms have changed the payload.
 
-use super::{MessageParts, ScanError, TransformDecisions, UnreadablePayload};
+use super::{MessageParts, TransformDecisions};
 use crate::config::Selector;
-use crate::config::rules::RuleOrigin;
+use crate::config::rules::{Cause, RuleOrigin};
 use crate::fanout::partition;
 use crate::fanout::route::BoundRoute;
 use crate::fanout::rules::message::{FieldBuffers, MessageContext, MessageReader};
 use crate::fanout::rules::{RuleList, Undecided, ValueReader};
-
-/// The refusal of a message on which the tests of the rules would spend too much time.
-const TOO_COSTLY: UnreadablePayload = UnreadablePayload {
-    transform_name: "routing.rules",
-    cause: ScanError::TooMuchToSearch,
-    is_from_encode_transform: false,
-};
 
 /// One message at a point where rules run.
 pub(super) struct RuleStep<'a, 'b> {
@@ -31,15 +24,16 @@ impl<'a> RuleStep<'a, '_> {
     pub fn run_written(self, list: &RuleList, parts: Option<MessageParts<'a>>) -> bool {
         let RuleStep { route, context, decisions, buffers } = self;
         let values = route.rules.matcher.set.written_values();
+        // An earlier attempt without `parts` has found some of the same doubts.
+        decisions.doubts.clear();
         let mut reader = MessageReader::new(context, parts, values, buffers);
-        match route.choose(list, &mut reader) {
+        match route.choose(list, &mut reader, &mut decisions.doubts) {
             Ok(None) => {}
             Ok(choice) => decisions.choice = choice,
             Err(Undecided::UnknownValue) => return false,
-            Err(Undecided::TooCostly) => decisions.unreadable_and_refused = Some(TOO_COSTLY),
         }
         match &route.transforms {
-            _ if route.drops(decisions.choice.as_ref()) => true,
+            _ if route.drops(decisions.choice.as_ref()) && decisions.doubts.is_empty() => true,
             Some(transforms) if !transforms.fields_for_letters.is_empty() => {
                 decisions.kept_values.keep_fields(&transforms.fields_for_letters, &mut reader)
             }
@@ -57,7 +51,10 @@ impl<'a> RuleStep<'a, '_> {
         let has_match = route.rule_index(decisions.choice.as_ref()).is_some();
         if !(has_match || route.is_pinned() || rules.is_empty()) {
             let mut reader = MessageReader::new(context, Some(parts), &[], buffers);
-            decisions.choice = route.choose(rules, &mut reader).unwrap_or_default();
+            let mut doubts = Vec::new();
+            decisions.choice = route.choose(rules, &mut reader, &mut doubts).unwrap_or_default();
+            // `on_missing_destination` is about a payload in which the transform finds no value.
+            decisions.doubts.extend(doubts.into_iter().filter(|it| it.cause == Cause::NotSent));
             let rule = route.rule(decisions.choice.as_ref());
             if keeps_value
                 && rule.is_none_or(|rule| rule.origin != RuleOrigin::MappingKey)

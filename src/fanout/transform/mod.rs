@@ -31,12 +31,13 @@ pub(super) use self::scan::JsonScanner;
 pub(crate) use self::scan::ScanError;
 pub(crate) use self::select::{MessageParts, MessageValue};
 pub(crate) use self::split::max_messages_per_payload;
-use super::admission::LetterContent;
+use super::admission::{Disposition, LetterContent, disposition_of_unsendable};
 use super::dead_letter::{KeptValues, fields_for_letters};
 use super::route::{BoundRoute, Choice};
+use super::rules::Doubt;
 use super::rules::message::{FieldBuffers, MessageContext};
-use crate::config::rules::RuleValue;
-use crate::config::{DeliveryPlan, Edit, FieldTransform, OnAdmissionFailure, Transform};
+use crate::config::rules::{Cause, RuleValue};
+use crate::config::{DeliveryPlan, Edit, FieldTransform, Risk, Transform};
 
 /// The reason that status and dead letters give for a message that a transform refuses.
 pub(crate) const UNREADABLE_PAYLOAD_REASON: &str = "unreadable";
@@ -52,8 +53,6 @@ pub(crate) struct Transforms {
     fields_for_letters: Vec<RuleValue>,
     /// Whether a transform reads the headers, so that they must be encoded for every message.
     reads_headers: bool,
-    /// Whether a message that a transform refuses becomes a dead letter with its original payload.
-    keeps_refused_payload: bool,
 }
 
 /// What one transform did with a payload.
@@ -89,6 +88,32 @@ impl UnreadablePayload {
         }
     }
 
+    /// What becomes of the refused message. One that routing could not decide is never dropped.
+    pub fn disposition(self, plan: &DeliveryPlan) -> Disposition {
+        let letter = self.letter_content(plan);
+        let is_letter_allowed =
+            letter == LetterContent::Whole || plan.accepted_risks.has(Risk::LetterWithoutPayload);
+        match (self.undecided(), &plan.routing.admission.dead_letter) {
+            (None, _) => disposition_of_unsendable(plan, letter),
+            (Some(_), Some(_)) if is_letter_allowed => Disposition::DeadLetter,
+            (Some(_), _) => Disposition::Keep,
+        }
+    }
+
+    /// Why routing could not decide, if that is why the message is refused.
+    pub fn undecided(self) -> Option<Cause> {
+        let ScanError::Undecided(cause) = self.cause else { return None };
+        Some(cause)
+    }
+
+    fn of_routing(cause: Cause) -> UnreadablePayload {
+        UnreadablePayload {
+            transform_name: "routing",
+            cause: ScanError::Undecided(cause),
+            is_from_encode_transform: false,
+        }
+    }
+
     fn new(transform: &Transform, cause: ScanError) -> UnreadablePayload {
         let is_encoding = matches!(transform, Transform::Encode(_));
         UnreadablePayload {
@@ -106,6 +131,8 @@ pub(crate) struct TransformDecisions {
     /// The hash of the partition key that the `route` transform has read.
     pub(super) key_hash: Option<u32>,
     pub(super) kept_values: KeptValues,
+    /// The values that routing has needed and could not read.
+    pub(super) doubts: Vec<Doubt>,
     /// The first transform that could not read the payload and let it pass unchanged.
     pub unreadable_but_passed: Option<UnreadablePayload>,
     /// The transform that could not read the payload and refused the message.
@@ -208,15 +235,13 @@ impl Transforms {
         Transforms {
             fields_for_letters: fields_for_letters(&plan),
             reads_headers: plan.splits() || plan.routing_headers().next().is_some(),
-            keeps_refused_payload: !plan.hides_fields()
-                && plan.routing.admission.on_failure == OnAdmissionFailure::DeadLetter,
             plan,
         }
     }
 
-    /// Whether a transform or a rule may change or refuse a payload.
+    /// Whether a transform may change a payload.
     pub(super) fn may_change_payload(&self) -> bool {
-        self.plan.edits_payloads() || self.plan.rules.has_searches()
+        self.plan.edits_payloads()
     }
 
     /// Applies the transforms from `input.first_transform_index` on, and leaves a changed payload

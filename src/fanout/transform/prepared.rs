@@ -9,14 +9,15 @@ use super::choose::RuleStep;
 use super::split::element_message_id;
 use super::{
     MessageParts, TransformBuffers, TransformDecisions, TransformInput, TransformOutcome,
-    json_without_members,
+    UnreadablePayload, json_without_members,
 };
-use crate::config::Transform;
-use crate::config::rules::Rule;
+use crate::config::rules::{Cause, Rule, ValueKind};
+use crate::config::{OnMissingDestination, Transform};
 use crate::fanout::dead_letter::{KeptValues, UntransformedPart};
 use crate::fanout::naming::{Stripped, shortened};
 use crate::fanout::partition::PartitionRequest;
 use crate::fanout::route::{BoundRoute, Columns, Intent};
+use crate::fanout::rules::Doubt;
 use crate::fanout::rules::message::{FieldBuffers, MessageContext, MessageOrigin, MessageReader};
 use crate::fanout::stamp::MessagePosition;
 use crate::fanout::writer::{PayloadDefect, SourceMessage};
@@ -90,14 +91,26 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         if !self.route.written.is_empty() {
             self.run_written_rules(scratch, &mut observe)?;
         }
-        if self.decisions.choice.is_none() {
-            self.decisions.choice = self.route.choose_by_keys(&self.source_message);
+        let route = self.route;
+        let TransformDecisions { choice, doubts, .. } = &mut self.decisions;
+        if choice.is_none() {
+            *choice = route.choose_by_keys_with_doubts(&self.source_message, doubts);
         }
-        if self.decisions.unreadable_and_refused.is_some() {
+        let is_dropped = route.drops(choice.as_ref());
+        if !is_dropped
+            && choice.as_ref().is_none_or(|choice| choice.key_hash.is_none())
+            && let Some(doubt) = route.doubt_about_key(&self.source_message)
+        {
+            doubts.push(doubt);
+        }
+        if let Some(cause) = self.refusal(false).or(route.pinned_refusal) {
+            // A row that has no message, such as the DELETE of an outbox, needs no decision.
+            self.prepare_parts(false, scratch)?;
+            self.refuse_as_undecided(cause);
             self.finish_transforms(scratch);
             return Ok(());
         }
-        if self.is_dropped() {
+        if is_dropped {
             return Ok(());
         }
         self.stripped_columns = self.route.stripped_columns(self.decisions.choice.as_ref());
@@ -106,6 +119,37 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
             scratch.recycle_payload_buffer(self.payload.take().unwrap_or_default());
         }
         self.apply_transforms(scratch, observe)
+    }
+
+    /// Why the doubts about the message forbid its present place, if they do. `is_final` says that
+    /// the `route` transform has had its turn.
+    #[inline]
+    fn refusal(&self, is_final: bool) -> Option<Cause> {
+        if self.decisions.doubts.is_empty() {
+            return None;
+        }
+        let rules = &self.route.rules;
+        let is_dropped_as_unmatched = (is_final || rules.plan.route().is_none())
+            && rules.plan.routing.on_missing_destination == OnMissingDestination::Drop
+            && self.keyless_intent().lacks_destination();
+        rules.matcher.refusal(&self.decisions.doubts, self.is_dropped() || is_dropped_as_unmatched)
+    }
+
+    /// Refuses the message, which then counts for no written rule.
+    #[cold]
+    fn refuse_as_undecided(&mut self, cause: Cause) {
+        if self.written_rule_index().is_some() {
+            self.decisions.choice = self.route.choose_by_keys(&self.source_message);
+        }
+        self.decisions.unreadable_and_refused.get_or_insert(UnreadablePayload::of_routing(cause));
+    }
+
+    /// Says which rule could not read which value, and why.
+    pub fn describe_doubt(&self, doubt: &Doubt) -> String {
+        match doubt.rule.filter(|rule| *rule < self.route.rules.matcher.set.written().len()) {
+            Some(rule) => format!("rule {} {doubt}", rule + 1),
+            None => format!("routing {doubt}"),
+        }
     }
 
     /// Runs the written rules before the transforms. The payload is rendered only if they need it.
@@ -267,8 +311,11 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
             if route.written.is_empty() { &route.rules.after_split } else { &*route.written };
         let buffers = &mut FieldBuffers::default();
         let mut reader = MessageReader::new(self.context(), None, &[], buffers);
-        let choice = route.choose(rules, &mut reader).ok()?;
-        route.rule_index(choice.as_ref()).filter(|_| route.drops(choice.as_ref()))
+        let mut doubts = Vec::new();
+        let choice = route.choose(rules, &mut reader, &mut doubts).ok()?;
+        route
+            .rule_index(choice.as_ref())
+            .filter(|_| doubts.is_empty() && route.drops(choice.as_ref()))
     }
 
     /// Makes the payload that of a dead letter for a message with this defect: the value that the
@@ -392,6 +439,9 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// Sets the payload of a refused message, and frees large buffers.
     #[inline]
     fn finish_transforms(&mut self, scratch: &mut TransformBuffers) {
+        if let Some(cause) = self.refusal(true) {
+            self.refuse_as_undecided(cause);
+        }
         // The `encode` transform runs after all field edits. A payload that it refuses has already
         // lost the fields that were to be removed, so it stays as it is.
         if self
@@ -421,10 +471,12 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         scratch.recycle_payload_buffer(replaced.unwrap_or_default());
     }
 
-    /// What the dead letter holds if `split` or a field transform refuses this message, or `None`
-    /// if it holds only the key.
+    /// What the dead letter holds if routing, `split` or a field transform refuses this message,
+    /// or `None` if it holds only the key.
     pub fn untransformed_part(&self) -> Option<UntransformedPart> {
-        self.route.transforms.as_ref()?.keeps_refused_payload.then_some(match self.split_progress {
+        let plan = &self.route.rules.plan;
+        let is_kept = plan.routing.admission.dead_letter.is_some() && !plan.hides_fields();
+        is_kept.then_some(match self.split_progress {
             Some(_) => UntransformedPart::Element,
             None => UntransformedPart::Message,
         })
@@ -456,6 +508,10 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// is not shown.
     pub fn describe_routing_values(&self) -> String {
         if let Some(why) = self.decisions.unreadable_and_refused {
+            let doubt = self.decisions.doubts.iter().find(|it| Some(it.cause) == why.undecided());
+            if let Some(doubt) = doubt {
+                return self.describe_doubt(doubt);
+            }
             return format!("a payload that {} refuses: {}", why.transform_name, why.cause);
         }
         let BoundRoute { rules, table, transforms, .. } = self.route;
@@ -469,7 +525,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         let of_transform = rules.plan.route().and_then(|route| route.topic.as_ref());
         let of_transform = of_transform.map(|selector| (selector.to_string(), selector));
         let parts = written.chain(of_transform).filter_map(|(name, selector)| {
-            Some(format!("{name} = {}", self.parts()?.value(selector).ok()?))
+            let value = self.parts()?.any_depth(selector);
+            (!matches!(value.kind, ValueKind::Unknown(_))).then(|| format!("{name} = {value}"))
         });
         let columns = Some(columns).filter(|text| !text.is_empty());
         Vec::from_iter(columns.into_iter().chain(parts)).join(", ")
@@ -515,6 +572,10 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
 impl<M: SourceMessage> Columns for TransformedMessage<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.source_message.text(index)
+    }
+
+    fn is_unsent(&self, index: usize) -> bool {
+        self.source_message.is_unsent(index)
     }
 }
 

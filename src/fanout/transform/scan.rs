@@ -13,8 +13,7 @@ use serde::de::IgnoredAny;
 use super::encode::AvroMismatch;
 use super::growth::MAX_INPUT_GROWTH_BYTES;
 use crate::config::JsonType;
-use crate::config::rules::RuleValue;
-use crate::fanout::rules::MAX_SEARCHED_BYTES;
+use crate::config::rules::{Cause, RuleValue};
 
 /// The deepest nesting of a field's value under [`JsonDepthLimit::Limited`]. This is the fixed
 /// limit of the JSON parser, the crate `jiter`.
@@ -25,6 +24,9 @@ pub(super) const MAX_NESTED_ARRAYS: usize = 32;
 /// The most bytes that nested edits may add to a payload. An edit sets its value in every element
 /// of an array, so the growth has no other bound.
 pub(super) const MAX_PAYLOAD_GROWTH_BYTES: usize = 16 << 20;
+
+/// Stands for the range of a field whose path meets an array where it has no index.
+const IN_ARRAY: Range<usize> = usize::MAX..usize::MAX;
 
 /// Why a transform cannot read a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,8 +57,9 @@ pub(crate) enum ScanError {
     TooManyElements(usize),
     #[error("its messages grow by more than {} MiB in all", MAX_INPUT_GROWTH_BYTES >> 20)]
     TooMuchOutput,
-    #[error("the tests contains and regex would read over {} MiB", MAX_SEARCHED_BYTES >> 20)]
-    TooMuchToSearch,
+    /// Routing cannot decide where the message goes.
+    #[error("{0}")]
+    Undecided(Cause),
 }
 
 impl ScanError {
@@ -114,18 +117,32 @@ impl JsonScanner {
     }
 
     /// Finds all fields among `values` in one pass. `ranges` gets the byte range of each at its
-    /// index, and an empty range for one that is absent. There may be at most 64 values.
+    /// index: an empty one if the field is absent, and one outside `json` if its path meets an
+    /// array where it has no index. There may be at most 64 values.
     pub fn find_fields(
         &mut self,
         json: &[u8],
         values: &[RuleValue],
         ranges: &mut Vec<Range<usize>>,
     ) -> Result<(), ScanError> {
-        ranges.resize(values.len(), 0..0);
         let fields = values.iter().filter(|value| value.name.field_path().is_some());
         let wanted = fields.fold(0, |bits, value| bits | 1 << value.number);
+        self.find_fields_below(json, values, (wanted, 0), ranges)
+    }
+
+    /// Like [`JsonScanner::find_fields`], for the values that have a bit in `wanted`, and in the
+    /// text to which the first `depth` keys of their paths lead.
+    #[inline]
+    pub(super) fn find_fields_below(
+        &mut self,
+        json: &[u8],
+        values: &[RuleValue],
+        (wanted, depth): (u64, usize),
+        ranges: &mut Vec<Range<usize>>,
+    ) -> Result<(), ScanError> {
+        ranges.resize(values.len(), 0..0);
         self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
-            cursor.find_fields(values, wanted, 0, ranges)
+            cursor.find_fields(values, wanted, depth, ranges)
         })
     }
 
@@ -261,11 +278,12 @@ impl JsonCursor<'_> {
         ranges: &mut [Range<usize>],
     ) -> Result<(), JiterError> {
         let next_key = |index: usize| values[index].name.field_path()?.get(depth);
-        let is_object = self.jiter.peek()? == Peek::Object;
+        let peek = self.jiter.peek()?;
+        let goes_on = set_bits(wanted).any(|index| next_key(index).is_some());
         let start = self.byte_offset();
         // What an earlier member with the same key has given no longer counts.
         set_bits(wanted).for_each(|index| ranges[index] = 0..0);
-        if is_object && set_bits(wanted).any(|index| next_key(index).is_some()) {
+        if goes_on && peek == Peek::Object {
             let mut next = self.jiter.known_object()?;
             while let Some(key) = next {
                 let inner = set_bits(wanted).filter(|it| next_key(*it).is_some_and(|it| it == key));
@@ -275,11 +293,44 @@ impl JsonCursor<'_> {
                 }
                 next = self.jiter.next_key()?;
             }
+        } else if goes_on && peek == Peek::Array {
+            self.find_elements(values, wanted, depth, ranges)?;
         } else {
             self.skip_value()?;
         }
         for index in set_bits(wanted).filter(|index| next_key(*index).is_none()) {
             ranges[index] = start..self.byte_offset();
+        }
+        Ok(())
+    }
+
+    /// Like [`JsonCursor::find_fields`], for an array. A key of digits is the index of an element.
+    fn find_elements(
+        &mut self,
+        values: &[RuleValue],
+        wanted: u64,
+        depth: usize,
+        ranges: &mut [Range<usize>],
+    ) -> Result<(), JiterError> {
+        let mut next = self.jiter.known_array()?;
+        let mut positions = Vec::new();
+        for index in set_bits(wanted).filter(|_| next.is_some()) {
+            let key = values[index].name.field_path().and_then(|path| path.get(depth));
+            match key.map(|key| key.parse::<usize>()) {
+                Some(Ok(position)) => positions.push((position, index)),
+                Some(Err(_)) => ranges[index] = IN_ARRAY,
+                None => {}
+            }
+        }
+        let mut position = 0;
+        while next.is_some() {
+            let here = positions.iter().filter(|(it, _)| *it == position);
+            match here.fold(0, |bits, (_, index)| bits | 1_u64 << *index) {
+                0 => _ = self.skip_value()?,
+                inner => self.find_fields(values, inner, depth + 1, ranges)?,
+            }
+            position += 1;
+            next = self.jiter.array_step()?;
         }
         Ok(())
     }
@@ -310,7 +361,7 @@ impl JsonCursor<'_> {
 }
 
 /// The positions of the bits that are set, from the lowest.
-fn set_bits(mut bits: u64) -> impl Iterator<Item = usize> {
+pub(super) fn set_bits(mut bits: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let lowest = (bits != 0).then(|| bits.trailing_zeros() as usize)?;
         bits &= bits - 1;

@@ -2,9 +2,11 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 
-use super::scan::{JsonDepthLimit, JsonScanner, ScanError, json_type_of};
-use crate::config::rules::ValueKind;
+use super::scan::{JsonDepthLimit, JsonScanner, ScanError, json_type_of, set_bits};
+use crate::config::rules::{Cause, RoutingValue, RuleValue, ValueKind};
 use crate::config::{DeliveryPlan, JsonType, Selector};
 use crate::fanout::naming::shortened;
 
@@ -22,12 +24,27 @@ pub(crate) struct MessageValue<'a> {
 
 impl<'a> MessageValue<'a> {
     pub const NULL: Self = MessageValue { text: Cow::Borrowed(b"null"), kind: ValueKind::NULL };
-    pub const UNREADABLE: Self =
-        MessageValue { text: Cow::Borrowed(b""), kind: ValueKind::Unreadable };
+
+    pub fn unknown(cause: Cause) -> Self {
+        MessageValue { text: Cow::Borrowed(b""), kind: ValueKind::Unknown(cause) }
+    }
+
+    /// The value at a range that [`JsonScanner::find_fields`] has found in `json`.
+    #[inline]
+    pub(in crate::fanout) fn at(
+        json: &'a [u8],
+        range: Range<usize>,
+        scanner: &mut JsonScanner,
+    ) -> Self {
+        match json.get(range) {
+            Some(value) => MessageValue::of_json(value, scanner),
+            None => MessageValue::unknown(Cause::Array),
+        }
+    }
 
     /// The value with this well-formed JSON text, which is empty if the value is absent.
     #[inline]
-    pub(in crate::fanout) fn of_json(json: &'a [u8], scanner: &mut JsonScanner) -> Self {
+    fn of_json(json: &'a [u8], scanner: &mut JsonScanner) -> Self {
         let text = match json_type_of(json) {
             JsonType::Null => return MessageValue::NULL,
             JsonType::String => {
@@ -52,8 +69,13 @@ impl fmt::Display for MessageValue<'_> {
             ValueKind::Text | ValueKind::Json(JsonType::String) => {
                 write!(f, "{:?}", shortened(&self.text))
             }
-            kind if kind.is_scalar() => f.write_str(&shortened(&self.text)),
-            _ => f.write_str("NULL"),
+            ValueKind::Json(JsonType::Number | JsonType::Boolean) => {
+                f.write_str(&shortened(&self.text))
+            }
+            ValueKind::Json(JsonType::Array) => f.write_str("an array"),
+            ValueKind::Json(JsonType::Object) => f.write_str("an object"),
+            ValueKind::Json(JsonType::Null) => f.write_str("NULL"),
+            ValueKind::Unknown(cause) => write!(f, "unknown ({cause})"),
         }
     }
 }
@@ -96,15 +118,20 @@ impl<'a> MessageParts<'a> {
         self.read(selector, &mut JsonScanner::default())
     }
 
-    /// The value as the written rules see it, for which a payload may be nested to any depth.
+    /// The value as the written rules see it, for which a payload may be nested to any depth, and a
+    /// path may have the index of an element.
     pub fn any_depth(self, selector: &Selector) -> MessageValue<'a> {
-        let scanner = &mut JsonScanner::default();
-        if let Selector::Field(path) = selector
-            && let Ok(json) = scanner.value_at_path(self.payload, path, JsonDepthLimit::Unlimited)
-        {
-            return MessageValue::of_json(json.unwrap_or_default(), scanner);
+        if let Selector::Header(name) = selector {
+            return find_header_value(self.headers, name).unwrap_or(MessageValue::NULL);
         }
-        self.read(selector, scanner).unwrap_or(MessageValue::UNREADABLE)
+        let scanner = &mut JsonScanner::default();
+        let values =
+            [RuleValue { number: 0, name: Arc::new(RoutingValue::Part(selector.clone())) }];
+        let mut ranges = Vec::new();
+        match scanner.find_fields(self.payload, &values, &mut ranges) {
+            Ok(()) => MessageValue::at(self.payload, ranges.swap_remove(0), scanner),
+            Err(_) => self.read_web_form(&values, scanner).swap_remove(0),
+        }
     }
 
     /// The text of a field or header, if it is a string, a number or a boolean.
@@ -112,21 +139,78 @@ impl<'a> MessageParts<'a> {
         Some(self.value(selector).ok().filter(|it| it.kind.is_scalar())?.text.into_owned())
     }
 
+    fn is_web_form(self) -> bool {
+        find_header_value(self.headers, "content-type").map_or(self.may_be_web_form, |value| {
+            let media_type = value.text.split(|byte| *byte == b';').next().unwrap_or_default();
+            media_type.trim_ascii().eq_ignore_ascii_case(FORM_CONTENT_TYPE)
+        })
+    }
+
+    /// Reads all fields among `values` from a payload that is not JSON, by their number. A form is
+    /// decoded once, and so is the JSON in each of its fields.
+    #[cold]
+    pub(in crate::fanout) fn read_web_form(
+        self,
+        values: &[RuleValue],
+        scanner: &mut JsonScanner,
+    ) -> Vec<MessageValue<'a>> {
+        // Many senders call any body a form, including JSON that is broken.
+        let is_like_json = matches!(self.payload.trim_ascii_start(), [b'{' | b'[', ..]);
+        if is_like_json || !self.payload.contains(&b'=') || !self.is_web_form() {
+            return Vec::from_iter(values.iter().map(|_| MessageValue::unknown(Cause::NotJson)));
+        }
+        let path_of = |index: usize| values[index].name.field_path().unwrap_or_default();
+        let bits_of = |is_wanted: &dyn Fn(&str) -> bool| {
+            let has_key = |index: &usize| path_of(*index).first().is_some_and(|key| is_wanted(key));
+            let indexes = (0..values.len()).filter(has_key);
+            indexes.fold(0_u64, |bits, index| bits | 1 << index)
+        };
+        let mut fields: Vec<(Cow<'_, str>, Cow<'_, str>)> = Vec::new();
+        for (name, text) in form_urlencoded::parse(self.payload) {
+            if name == FORM_FIELD_WITH_JSON || bits_of(&|key: &str| name == key) != 0 {
+                fields.retain(|(known, _)| *known != name);
+                fields.push((name, text));
+            }
+        }
+        let mut found = Vec::from_iter(values.iter().map(|_| MessageValue::NULL));
+        let mut ranges = Vec::new();
+        for (name, text) in &fields {
+            let json = text.as_bytes();
+            let named = bits_of(&|key: &str| *name == key);
+            let unnamed = match *name == FORM_FIELD_WITH_JSON {
+                true => bits_of(&|key: &str| fields.iter().all(|(known, _)| *known != key)),
+                false => 0,
+            };
+            for (wanted, depth) in [(named, 1), (unnamed, 0)] {
+                let has_inner = set_bits(wanted).any(|index| path_of(index).len() > depth);
+                let is_json = has_inner
+                    && scanner
+                        .find_fields_below(json, values, (wanted, depth), &mut ranges)
+                        .is_ok();
+                for index in set_bits(wanted) {
+                    found[index] = if path_of(index).len() == depth {
+                        MessageValue { text: json.to_vec().into(), kind: ValueKind::Text }
+                    } else if is_json {
+                        MessageValue::at(json, ranges[index].clone(), scanner).into_owned()
+                    } else {
+                        MessageValue::unknown(Cause::NotJson)
+                    };
+                }
+            }
+        }
+        found
+    }
+
     /// Reads `path` from a web form. The path starts at a field of the form, or else inside the
     /// JSON in the field [`FORM_FIELD_WITH_JSON`]. `None` means that the payload is not a
     /// form with either field.
     #[cold]
-    pub(in crate::fanout) fn read_web_form_field(
+    fn read_web_form_field(
         self,
         path: &[String],
         scanner: &mut JsonScanner,
     ) -> Option<MessageValue<'a>> {
-        let is_form =
-            find_header_value(self.headers, "content-type").map_or(self.may_be_web_form, |value| {
-                let media_type = value.text.split(|byte| *byte == b';').next().unwrap_or_default();
-                media_type.trim_ascii().eq_ignore_ascii_case(FORM_CONTENT_TYPE)
-            });
-        let (first, rest) = path.split_first().filter(|_| is_form)?;
+        let (first, rest) = path.split_first().filter(|_| self.is_web_form())?;
         let field = |name: &str| {
             let named = form_urlencoded::parse(self.payload).filter(|(key, _)| key == name);
             named.last().map(|(_, value)| value.into_owned().into_bytes())

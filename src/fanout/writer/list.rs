@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 
-use super::{BatchWriter, MessagePlacement, SourceMessage, count_rule};
+use super::{BatchWriter, MessagePlacement, SourceMessage, count_doubts, count_rule};
 use crate::config::Risk;
 use crate::fanout::admission::{Disposition, LetterContent};
 use crate::fanout::dead_letter::{LetterReason, letter_header_bytes};
@@ -125,12 +125,15 @@ impl AdmittedMessageList {
             .unreadable_and_refused
             .or((index == MAX_MESSAGES_PER_LIST).then_some(TOO_MANY_MESSAGES_ERROR))
         {
-            let letter = why.letter_content(&writer.producer.plan);
-            let (policy, dest) = writer.unreadable_policy(letter);
-            if policy != writer.unreadable_policy(LetterContent::Whole).0 {
+            let plan = &writer.producer.plan;
+            let (policy, letter) = (why.disposition(plan), why.letter_content(plan));
+            let has_letters =
+                writer.unreadable_policy(LetterContent::Whole) == Disposition::DeadLetter;
+            if policy == Disposition::Keep && letter == LetterContent::KeyOnly && has_letters {
                 writer.producer.tell(why_no_letter_is_written(why));
             }
             if policy == Disposition::Keep || why.cause.is_too_much_at_once() {
+                count_doubts(&mut writer.producer.outcomes, message);
                 return Err(MessageListRefusal {
                     refused_message_index: index,
                     reason: None,
@@ -138,10 +141,11 @@ impl AdmittedMessageList {
                     routing_field_description: None,
                 });
             }
-            self.take_room(dest.map_or(0, |_| self.letter_bytes))?;
-            return Ok(dest.map(|dest| {
-                MessagePlacement::without_dead_letter(dest, writer.producer.any_partition(dest))
-            }));
+            let dest = writer.producer.router.dead_letter();
+            let Some(dest) = dest.filter(|_| policy == Disposition::DeadLetter) else {
+                return Ok(None);
+            };
+            return self.place_letter(writer, message, dest, LetterReason::Unreadable);
         }
         if message.is_dropped() {
             return Ok(None);
@@ -151,14 +155,13 @@ impl AdmittedMessageList {
                 return Ok(Some(MessagePlacement::without_dead_letter(dest, choice)));
             }
             Routed::DeadLetter(dest, why) => {
-                self.take_room(self.letter_bytes)?;
-                let reason = LetterReason::Refused(why);
-                return Ok(Some(writer.place_dead_letter(message, dest, reason)));
+                return self.place_letter(writer, message, dest, LetterReason::Refused(why));
+            }
+            Routed::SetAside(dest) => {
+                return self.place_letter(writer, message, dest, LetterReason::SetAside);
             }
             Routed::Unmatched(dest) if writer.producer.router.dead_letter() == Some(dest) => {
-                self.take_room(self.letter_bytes)?;
-                let reason = LetterReason::NoDestination;
-                return Ok(Some(writer.place_dead_letter(message, dest, reason)));
+                return self.place_letter(writer, message, dest, LetterReason::NoDestination);
             }
             Routed::Dropped(_) => return Ok(None),
             Routed::Held(.., reason) => Some(reason),
@@ -171,6 +174,17 @@ impl AdmittedMessageList {
             routing_field_description: Some(message.describe_routing_values())
                 .filter(|it| !it.is_empty()),
         })
+    }
+
+    fn place_letter(
+        &mut self,
+        writer: &BatchWriter<'_>,
+        message: &TransformedMessage<'_, impl SourceMessage>,
+        dest: DestId,
+        reason: LetterReason,
+    ) -> Result<Option<MessagePlacement>, MessageListRefusal> {
+        self.take_room(self.letter_bytes)?;
+        Ok(Some(writer.place_dead_letter(message, dest, reason)))
     }
 
     /// Refuses the list if the next message, with `bytes` more, makes it grow too much.

@@ -22,28 +22,27 @@ use crate::status::delivery::Reason;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 
 impl BatchWriter<'_> {
-    /// The policy for an unreadable message whose dead letter would have this content, and the
-    /// dead-letter destination if the policy uses it.
-    pub(super) fn unreadable_policy(&self, letter: LetterContent) -> (Disposition, Option<DestId>) {
-        let policy = disposition_of_unsendable(&self.producer.plan, letter);
-        (policy, self.producer.router.dead_letter().filter(|_| policy == Disposition::DeadLetter))
+    /// The policy for an unreadable message whose dead letter would have this content.
+    pub(super) fn unreadable_policy(&self, letter: LetterContent) -> Disposition {
+        disposition_of_unsendable(&self.producer.plan, letter)
     }
 
-    /// Like [`BatchWriter::unreadable_policy`], but if the policy holds the message, it also
-    /// returns the entry of the destination table where it waits.
+    /// The policy for a refused message, and the entry of the destination table under which it
+    /// waits or becomes a dead letter.
     pub(super) fn unreadable_policy_and_dest(
         &mut self,
         why: UnreadablePayload,
     ) -> (Disposition, Option<DestId>) {
-        match self.unreadable_policy(why.letter_content(&self.producer.plan)) {
-            (Disposition::Keep, _) => {
-                (Disposition::Keep, Some(self.producer.destinations.unreadable_placeholder()))
-            }
-            other => other,
-        }
+        let policy = why.disposition(&self.producer.plan);
+        let dest = match policy {
+            Disposition::Keep => Some(self.producer.destinations.unreadable_placeholder()),
+            Disposition::DeadLetter => self.producer.router.dead_letter(),
+            Disposition::Drop => None,
+        };
+        (policy, dest)
     }
 
-    /// Holds, drops or dead-letters a message that a transform refuses.
+    /// Holds, drops or dead-letters a message that routing or a transform refuses.
     #[cold]
     pub(super) fn refuse_unreadable<M: SourceMessage>(
         &mut self,
@@ -149,7 +148,7 @@ impl BatchWriter<'_> {
 
     /// Whether the operator has chosen to drop the messages that cannot be read.
     pub fn drops_unreadable(&self) -> bool {
-        self.unreadable_policy(LetterContent::KeyOnly).0 == Disposition::Drop
+        self.unreadable_policy(LetterContent::KeyOnly) == Disposition::Drop
     }
 
     /// Handles a message that exceeds the frame limit as `how` says: holds it, counts it as
@@ -235,6 +234,7 @@ impl BatchWriter<'_> {
                 self.hold_for_operator(dest, message);
                 MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest))
             }
+            Routed::SetAside(dest) => self.place_dead_letter(message, dest, LetterReason::SetAside),
             Routed::DeadLetter(dest, why) => {
                 self.place_dead_letter(message, dest, LetterReason::Refused(why))
             }

@@ -117,6 +117,11 @@ impl Columns for Row<'_, '_> {
         let Column::Text(text) = self.column(index)? else { return None };
         Some(text)
     }
+
+    /// A TRUNCATE has no row, so its columns are absent and not unknown.
+    fn is_unsent(&self, index: usize) -> bool {
+        self.op != Op::Truncate && matches!(self.column(index), None | Some(Column::Unchanged))
+    }
 }
 
 /// What decoding a replication message yields. A TRUNCATE yields several items, and so does the

@@ -217,4 +217,8 @@ impl<M: SourceMessage> Columns for MessageWithColumnHeaders<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.message.text(index)
     }
+
+    fn is_unsent(&self, index: usize) -> bool {
+        self.message.is_unsent(index)
+    }
 }

@@ -37,7 +37,7 @@ use crate::ingest::postgres_cdc::migrations::SentRows;
 use crate::ingest::postgres_cdc::schemas::SchemaRoutes;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
-use crate::pg_wire::pgoutput::Column;
+use crate::pg_wire::pgoutput::{Column, OldKind, TupleBuilder};
 use crate::statefile::guarded::GuardedTable;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
@@ -411,9 +411,17 @@ impl RowEncoder {
         if !self.routes_deletes_by_old_row {
             return None;
         }
-        let model = match row.new {
-            Some(_) => *row,
-            None => Row { op: Op::Insert, new: Some(row.old?.1), old: None, ..*row },
+        let mut key = TupleBuilder::new();
+        let model = match (row.new, row.old) {
+            (Some(_), _) => *row,
+            // The server sends NULL for the columns outside the key, which must stay unknown.
+            (None, Some((OldKind::Key, _))) => {
+                for index in 0..row.relation.columns.len() {
+                    key.column(row.old_value(index).unwrap_or(Column::Unchanged)).ok()?;
+                }
+                Row { op: Op::Insert, new: Some(key.tuple()), old: None, ..*row }
+            }
+            (None, old) => Row { op: Op::Insert, new: Some(old?.1), old: None, ..*row },
         };
         batch.route_like(route, self.renderer.message(&model, labels, false))
     }
@@ -803,6 +811,10 @@ impl Columns for RowMessage<'_, '_, '_> {
         self.row.text(index)
     }
 
+    fn is_unsent(&self, index: usize) -> bool {
+        self.row.is_unsent(index)
+    }
+
     /// Reads both columns in one pass over the row if both are text, which is the usual case.
     #[inline(always)]
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
@@ -824,7 +836,6 @@ mod tests {
     use super::*;
     use crate::config::TableSelection;
     use crate::ingest::postgres::relation::{ColumnDraft, Relations};
-    use crate::pg_wire::pgoutput::{Column, OldKind, TupleBuilder};
 
     fn tuple(columns: &[Column<'_>]) -> TupleBuilder {
         let mut tuple = TupleBuilder::new();

@@ -97,4 +97,8 @@ impl Columns for MarkedRowMessage<'_, '_, '_> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.message.text(index)
     }
+
+    fn is_unsent(&self, index: usize) -> bool {
+        self.message.is_unsent(index)
+    }
 }
