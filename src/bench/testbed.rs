@@ -208,6 +208,7 @@ fn config(
          [sources.bench]\n{kind}\nto = \"sink\"\nconnection = \"{connection}\"\n\
          password = \"{password}\"\n\
          tables = [\"public.events\"]\nenvelope = \"record\"\n\n\
+         accept_risks = ['routing_identity']\n\
          [sources.bench.routing]\ntopic_column = \"event_type\"\nstream_column = \"tenant\"\n\
          on_row_moved = 'update_only'\n\
          default_stream = \"{stream}\"\ndefault_topic = \"{topic}\"\n\n\

@@ -22,6 +22,7 @@ use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended, StartError};
 use crate::daemon::disk_watch;
 use crate::daemon::observer::Observer;
+use crate::ops::check::reload::refuse_risks;
 use crate::ops::route_mapping;
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::os::allocator::{self, IdleTrimmer};
@@ -126,7 +127,11 @@ fn perform(
         blocking_calls,
         stop: vec![stop, panicked],
         draining,
-        reload: Some(ReloadOptions { signal: reload_signal, observer: observer.clone() }),
+        reload: Some(ReloadOptions {
+            signal: reload_signal,
+            observer: observer.clone(),
+            refuse_risks,
+        }),
         publish: Box::new(move |snapshots, findings| {
             shown.borrow_mut().publish(snapshots, findings);
             progress.iter().for_each(NullSink::show);

@@ -17,6 +17,8 @@ pub(crate) enum Risk {
     InvalidText,
     /// A replication slot exists although the capture has no saved state.
     ForeignSlot,
+    /// A captured DELETE or UPDATE can lack a column that routing reads.
+    RoutingIdentity,
     /// Row security hides rows from a poller, whose cursor then passes them.
     RowSecurity,
     /// A poller never reads a row whose tracking value or key is NULL.
@@ -38,6 +40,7 @@ pub(crate) enum Risk {
 const CODES: &[(&str, Risk)] = &[
     ("invalid_text", Risk::InvalidText),
     ("foreign_slot", Risk::ForeignSlot),
+    ("routing_identity", Risk::RoutingIdentity),
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),

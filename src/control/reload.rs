@@ -1,7 +1,7 @@
 //! Applies a new configuration to the running daemon, one reload at a time.
 //!
 //! ```text
-//! load ─▶ compare ─▶ stop every removed or changed source ─▶ read state ─▶ start the new ones
+//! load ─▶ compare ─▶ find risks ─▶ stop removed and changed sources ─▶ read state ─▶ start
 //! ```
 //! Nothing starts before everything has stopped. So two instances of a source never overlap, a
 //! topic, slot or port can pass from one source to another, and no connection sees its cluster
@@ -52,6 +52,9 @@ type StartFailures = BTreeMap<SourceKey, String>;
 /// Reads and validates the configuration. Blocks.
 pub(crate) type Load = Box<dyn FnOnce() -> Result<Config, String> + Send>;
 
+/// Asks the servers whether the sources that differ have a risk, and fails if so. Blocks.
+pub(crate) type RiskCheck = fn(&Config, &ConfigDifference) -> Result<(), String>;
+
 /// Takes the steps of each reload, in this order.
 pub(crate) trait ReloadObserver {
     fn handle_begin(&mut self) -> Load;
@@ -66,6 +69,7 @@ pub(crate) struct ReloadOptions {
     /// Becomes readable when a reload is requested.
     pub signal: UnixStream,
     pub observer: Rc<RefCell<dyn ReloadObserver>>,
+    pub refuse_risks: RiskCheck,
 }
 
 /// The workers, which a reload lends to its thread while the control thread leaves them alone.
@@ -103,7 +107,7 @@ pub(super) fn spawn(
     workers: &SharedWorkers,
     resolver: ResolverThread,
     accept_gap: Vec<SourceKey>,
-    ReloadOptions { signal, observer }: ReloadOptions,
+    ReloadOptions { signal, observer, refuse_risks }: ReloadOptions,
 ) {
     let control = control.clone();
     let workers = workers.clone();
@@ -111,7 +115,16 @@ pub(super) fn spawn(
     let waiting = sources::not_started(&control);
     let listener = control.clone();
     monoio::spawn(async move { listener.requests.listen(signal).await });
-    let reloader = Reloader { control, config, workers, resolver, observer, waiting, accept_gap };
+    let reloader = Reloader {
+        control,
+        config,
+        workers,
+        resolver,
+        observer,
+        refuse_risks,
+        waiting,
+        accept_gap,
+    };
     monoio::spawn(reloader.run());
 }
 
@@ -130,6 +143,7 @@ struct Reloader {
     workers: SharedWorkers,
     resolver: ResolverThread,
     observer: Rc<RefCell<dyn ReloadObserver>>,
+    refuse_risks: RiskCheck,
     /// The sources that could not start, for a cause that may pass by itself.
     waiting: BTreeSet<SourceKey>,
     /// The captures that `--accept-gap` named. It stays valid only while a capture is `waiting`.
@@ -245,7 +259,14 @@ impl Reloader {
     async fn check(&self, load: Load) -> Result<LoadedConfig, Box<ReloadReport>> {
         let old = self.config.clone();
         let failed = sources::failures(&self.control);
-        let compared = on_thread(move || compare(&old, load()?, &failed));
+        let refuse_risks = self.refuse_risks;
+        let compared = on_thread(move || {
+            let change = compare(&old, load()?, &failed)?;
+            if change.difference.fixed.is_empty() {
+                refuse_risks(&change.config, &change.difference)?;
+            }
+            Ok(change)
+        });
         let change = compared.await.map_err(ReloadReport::refused)?;
         if change.difference.fixed.is_empty() {
             return Ok(change);

@@ -54,7 +54,7 @@ pub(crate) fn open(
                     return Err(CheckpointError::Kind { seen, expected });
                 }
             };
-            let moves = RowMoves::of(&routed.delivery);
+            let moves = RowMoves::of(routed);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
             source.use_envelope_and_prefixes(&routed.delivery, &plan.message_prefixes);
             source.use_slot_options(routed.delivery.changes.has_row_headers);

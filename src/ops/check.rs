@@ -6,6 +6,7 @@
 
 mod group;
 pub(crate) mod online;
+pub(crate) mod reload;
 mod shared_topics;
 mod snapshot_operations;
 
@@ -173,7 +174,7 @@ fn numeric_finding(source: &RoutedPlan, destinations: &[TopicName]) -> Option<Fi
     let seen = numeric_names::describe(&numeric)?;
     let subject = format!("sources.{}: {}", plan.key, reason::NUMERIC_NAME.code);
     let advice = numeric_names::advice_for(plan, &numeric);
-    Some(Finding::new(Class::Other, subject, seen, numeric_names::EXPECTED, advice))
+    Some(Finding::new(Class::Risk, subject, seen, numeric_names::EXPECTED, advice))
 }
 
 fn plan_notes(plan: &Config) -> Vec<Finding> {

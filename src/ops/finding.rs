@@ -32,9 +32,11 @@ pub enum Class {
     State,
     /// A cluster that refuses or cannot be reached.
     Peer,
+    /// A set-up that would lose, falsify or leak data. It also refuses a reload.
+    Risk,
     /// Anything else that is wrong.
     Other,
-    /// A risk that does not change the exit code.
+    /// A doubt that does not change the exit code.
     Warning,
     /// Information that needs no action.
     Note,
@@ -52,7 +54,7 @@ impl Class {
             Class::Config => "config",
             Class::State => "state",
             Class::Peer => "peer",
-            Class::Other => "finding",
+            Class::Risk | Class::Other => "finding",
             Class::Warning => "warning",
             Class::Note => "note",
         }
@@ -117,7 +119,7 @@ pub(crate) fn exit_of(findings: &[Finding]) -> Exit {
         Some(Class::Config) => Exit::Usage,
         Some(Class::State) => Exit::State,
         Some(Class::Peer) => Exit::Peer,
-        Some(Class::Other) => Exit::Findings,
+        Some(Class::Risk | Class::Other) => Exit::Findings,
         Some(Class::Warning | Class::Note) | None => Exit::Ok,
     }
 }

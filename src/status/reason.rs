@@ -801,7 +801,8 @@ reasons! {
     [polling]
     /// One table cannot be read; `detail` starts with `table_missing`, `column_missing`,
     /// `no_primary_key`, `key_not_unique`, `privilege_missing`, `not_writable`, `processed_column`,
-    /// `column_rule`, `query_failed` or the code of a [risk](risks.md).
+    /// `column_rule`, `routing_column`, `hidden_column`, `query_failed` or the code of a
+    /// [risk](risks.md).
     TABLE_UNREADABLE = Degraded "table_unreadable",
         "a table cannot be read, while the other tables are" =>
         "correct the reported problem; the daemon retries";

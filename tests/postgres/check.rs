@@ -362,7 +362,7 @@ fn a_saved_position_is_compared_with_the_slot() {
 }
 
 #[test]
-fn routing_columns_that_no_table_or_no_delete_has_are_a_warning() {
+fn routing_columns_that_no_table_or_no_delete_has_are_refused() {
     let mut place = Place::new(
         "create table orders (id bigint primary key, kind text); \
          create table plain (id bigint primary key)",
@@ -375,13 +375,11 @@ fn routing_columns_that_no_table_or_no_delete_has_are_a_warning() {
         )
     };
     place.source = routed("kind");
-    let checked = place.check();
-    checked.ok();
-    let (seen, advice) = checked.noted("warning", ": routing_identity");
+    let (seen, advice) = place.check().only(1, ": routing_identity");
     assert!(seen.contains("\"kind\"") && seen.contains("public.orders"), "{seen}");
     assert!(!seen.contains("public.plain") && advice.contains("REPLICA IDENTITY FULL"), "{advice}");
     place.source = routed("kinds");
-    let (seen, _) = place.check().noted("warning", ": routing_column");
+    let (seen, _) = place.check().only(1, ": routing_column");
     assert!(seen.contains("\"kinds\""), "{seen}");
     place.pg.sql("alter table orders replica identity full");
     place.source = routed("kind");
@@ -392,7 +390,7 @@ fn routing_columns_that_no_table_or_no_delete_has_are_a_warning() {
 }
 
 #[test]
-fn what_a_publication_leaves_out_is_told_and_a_column_that_is_needed_is_a_warning() {
+fn what_a_publication_leaves_out_is_told_and_a_column_that_is_needed_is_reported() {
     let mut place = Place::new(
         "create table orders (id int primary key, \"a, \"\"kind\"\"\" text, body text, note text); \
          create table other (id int primary key); \
@@ -405,12 +403,13 @@ fn what_a_publication_leaves_out_is_told_and_a_column_that_is_needed_is_a_warnin
     let left_out = "public.orders only where (id > 7), public.orders without (a, \"kind\", body)";
     assert_eq!(seen, format!("publication \"tidegate_shop\" has {left_out}"));
     place.source = "tables = [\"public.orders\"]\npayload_column = \"body\"\n\
+                    capture_operations = ['INSERT']\n\
                     payload_format = \"text\"\n[sources.shop.routing]\n\
                     topic_column = 'a, \"kind\"'\ndefault_topic = \"t\"\ndefault_stream = \"s\""
         .to_owned();
     let checked = place.check();
-    for about in [": routing_column", ": payload_column_missing"] {
-        let (seen, _) = checked.noted("warning", about);
+    let payload = checked.noted("warning", ": payload_column_missing");
+    for (seen, _) in [checked.only(1, ": routing_column"), payload] {
         assert!(seen.ends_with("column list of public.orders"), "{seen}");
     }
     place.pg.sql("alter publication tidegate_shop set table orders");

@@ -96,7 +96,15 @@ impl Rule {
     /// Whether the rule matches all rows of this table, or none. `None` means that it depends on
     /// the row. Both names are empty for a message without a table.
     pub fn matches_table(&self, schema: &str, table: &str) -> Option<bool> {
-        let text_of = |value: &RuleValue| value.name.of_table(schema, table);
+        self.matches_change(schema, table, None)
+    }
+
+    /// The same for the changes with the operation `op`, such as `DELETE`, if that is given.
+    pub fn matches_change(&self, schema: &str, table: &str, op: Option<&str>) -> Option<bool> {
+        let text_of = |value: &RuleValue| match *value.name {
+            RoutingValue::Op => op,
+            _ => value.name.of_table(schema, table),
+        };
         let passes = |condition: &Condition| {
             let text = text_of(&condition.value)?;
             let kind = if table.is_empty() { ValueKind::NULL } else { ValueKind::Text };
@@ -174,9 +182,20 @@ impl RuleSet {
 
     /// Those of these rules that a row of this table can reach and match.
     pub fn for_table(&self, indexes: Range<usize>, schema: &str, table: &str) -> Vec<usize> {
+        self.for_change(indexes, schema, table, None)
+    }
+
+    /// The same for a change with the operation `op`, if that is given.
+    pub fn for_change(
+        &self,
+        indexes: Range<usize>,
+        schema: &str,
+        table: &str,
+        op: Option<&str>,
+    ) -> Vec<usize> {
         let mut reachable = Vec::new();
         for index in indexes {
-            let matches = self.rules[index].matches_table(schema, table);
+            let matches = self.rules[index].matches_change(schema, table, op);
             reachable.extend((matches != Some(false)).then_some(index));
             if matches == Some(true) {
                 break;

@@ -172,6 +172,7 @@ pub(super) fn read(
                     super::transforms::lint::check(&section, &plan);
                     rules::lint::check(&section, &plan);
                     super::transforms::old_row::cover(&mut plan);
+                    postgres_poll::list_named_columns(&mut plan);
                     let path = section.path().to_owned();
                     let at = section.at();
                     sources.routed.push(LocatedRouted { plan, path, at });

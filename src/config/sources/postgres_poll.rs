@@ -21,7 +21,8 @@ use crate::config::reader::{Section, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{read_routing, template};
 use crate::config::{
-    AcceptedRisks, DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, TableSelection,
+    AcceptedRisks, DeliveryPlan, EnvelopePlan, NamedColumn, PostgresPlan, RoutedPlan, TableName,
+    TableSelection, named_columns,
 };
 
 /// Tables of one source. Their positions share one checkpoint.
@@ -61,6 +62,8 @@ pub(crate) struct PollPlan {
     pub numeric_as_string: bool,
     /// The columns that the routing reads.
     pub routing_columns: Vec<String>,
+    /// All columns that the routing and the transforms name. It is filled when the plan is whole.
+    pub named_columns: Vec<NamedColumn>,
     pub columns: Arc<ColumnRules>,
     /// The wait before a table is tried again after an error.
     pub retry_interval: Duration,
@@ -137,12 +140,21 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         snake_case_columns,
         numeric_as_string,
         routing_columns: delivery.routing_columns().map(str::to_owned).collect(),
+        named_columns: Vec::new(),
         columns: delivery.columns.clone(),
         retry_interval: delivery.retry_interval,
         degraded_after: delivery.degraded_after,
         accepted_risks: delivery.accepted_risks.clone(),
     };
     Some((delivery, SourcePlan::PostgresPoll(Arc::new(plan))))
+}
+
+/// Completes a polling source's `plan` with the columns that it names.
+pub(super) fn list_named_columns(plan: &mut RoutedPlan) {
+    let columns = named_columns(plan);
+    if let SourcePlan::PostgresPoll(poll) = &mut plan.source {
+        Arc::make_mut(poll).named_columns = columns;
+    }
 }
 
 fn read_tables(section: &Section<'_>) -> Option<Vec<TableName>> {

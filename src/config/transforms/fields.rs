@@ -118,7 +118,7 @@ pub(crate) struct Assignment {
 
 impl Assignment {
     /// Whether it may overwrite a field.
-    pub(super) fn masks(&self) -> bool {
+    pub fn masks(&self) -> bool {
         self.condition != FieldCondition::KeyNotExists
     }
 

@@ -9,10 +9,10 @@ use crate::config::reader::{Section, list, short, words};
 use crate::config::{Dialect, EnvelopePlan, FileFormat, RoutedPlan, SourcePlan};
 
 /// The keys of the `record` envelope. The first three need `include_metadata`.
-const RECORD_KEYS: [&str; 6] =
+pub(in crate::config) const RECORD_KEYS: [&str; 6] =
     ["table_name", "operation_type", "timestamp", "data", "old_data", "unchanged"];
 
-const DEBEZIUM_KEYS: [&str; 8] =
+pub(in crate::config) const DEBEZIUM_KEYS: [&str; 8] =
     ["before", "after", "source", "transaction", "op", "ts_ms", "ts_us", "ts_ns"];
 
 /// Every finding about the transforms of the source `section`.
@@ -137,7 +137,7 @@ fn hiding_edit(transform: &Transform) -> Option<&ObjectEdit> {
 }
 
 /// Whether `edit` also applies `name` as a path, whose first key is then among its nested edits.
-fn is_also_path(edit: &ObjectEdit, name: &str) -> bool {
+pub(in crate::config) fn is_also_path(edit: &ObjectEdit, name: &str) -> bool {
     name.split_once('.').is_some_and(|(first, _)| edit.nested.iter().any(|it| it.key == first))
 }
 

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use super::fix::Fix;
-use crate::config::TableName;
+use crate::config::{Risk, TableName};
 use crate::pg_wire::ServerError;
 use crate::status::advice::sql_name;
 use crate::status::problem::{Problem, TO_DO};
@@ -69,6 +69,15 @@ impl Finding {
         fix: impl Into<Fix>,
     ) -> Finding {
         Finding::new(Level::Refusal, code, found, wanted, fix)
+    }
+
+    /// Whether it refuses a set-up that would lose, falsify or leak data. Some of those cannot be
+    /// accepted, or only by a key of their own, and so have no [`Risk`].
+    pub(crate) fn is_risk(&self) -> bool {
+        const WITHOUT_RISK: [&str; 4] =
+            ["column_rule", "hidden_column", "routing_column", "row_move_identity"];
+        self.level >= Level::Wait
+            && (Risk::of_code(self.code).is_some() || WITHOUT_RISK.contains(&self.code))
     }
 
     /// The problem that status shows for this finding.

@@ -520,7 +520,7 @@ fn row_keys(facts: &[TableFact]) -> HashMap<String, Vec<FactColumn>> {
 }
 
 /// Upper case letters begin a word, a run of them is one word, as in Iggy's Postgres source.
-fn snake_case(name: &str) -> String {
+pub(crate) fn snake_case(name: &str) -> String {
     let mut snake = String::with_capacity(name.len() + 4);
     let mut upper_before = false;
     for c in name.chars() {

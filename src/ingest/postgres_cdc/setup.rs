@@ -440,7 +440,7 @@ impl Setup {
             !self.identities().routing_columns().is_empty() || options.payload_column.is_some();
         let names_some = names_some || !self.column_check.rules.is_empty();
         let names_some =
-            names_some || self.options.moves.as_ref().is_some_and(RowMoves::has_route_columns);
+            names_some || self.options.moves.as_ref().is_some_and(RowMoves::names_columns);
         let generates = self.tables.iter().any(|table| table.has_generated_column);
         let is_narrowed = self.published.iter().any(|it| it.has_list || it.has_filter);
         reads_by_them
@@ -466,7 +466,11 @@ impl Setup {
         self.note(found?)?;
         if let Some(server) = &self.server {
             let mut found = validate::columns(self.identities(), server);
-            found.extend(validate::routing(self.identities()));
+            if !self.awaits_tables() {
+                found.extend(validate::absent_column(self.identities()));
+            }
+            found.extend(validate::tables_without_routing_column(self.identities()));
+            found.extend(validate::unsent_columns(self.identities()));
             found.extend(self.identities().conflicts());
             let deletes_old = self.options.moves.as_ref().is_some_and(RowMoves::deletes_old);
             found.extend(self.identities().repeated_events(deletes_old));
@@ -481,6 +485,12 @@ impl Setup {
             self.findings.push(finding);
         }
         self.make()
+    }
+
+    /// Whether a check has found that a start would wait for a table, whose columns are unknown.
+    fn awaits_tables(&self) -> bool {
+        let mut waits = self.findings.iter().filter(|it| it.level >= Level::Wait);
+        waits.any(|it| matches!(it.code, "table_missing" | "schema_missing"))
     }
 
     /// Creates the missing objects, after all checks have passed.

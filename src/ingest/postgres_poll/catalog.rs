@@ -9,6 +9,7 @@ use super::sql::table_name;
 use super::tracking::{HELD_ROWS, TrackingRule};
 use super::{risks, settings};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, Risk, TableName};
+use crate::ingest::postgres::columns::named;
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
@@ -422,25 +423,16 @@ impl PolledLayout {
     }
 }
 
-/// Describes the routing columns that are not among `columns`, those of all tables. A destructive
-/// source must not run, since it would send each row to the wrong place and then remove it.
-pub(crate) fn absent_routing_columns<'c>(
+/// Reports a column that the routing or a transform names, and that is not among `columns`, those
+/// of all tables.
+pub(crate) fn absent_column<'c>(
     plan: &PollPlan,
-    columns: impl Iterator<Item = &'c String> + Clone,
+    columns: impl Iterator<Item = &'c String>,
 ) -> Option<Finding> {
-    let is_absent = |name: &&String| !columns.clone().any(|column| column == *name);
-    let absent: Vec<String> =
-        plan.routing_columns.iter().filter(is_absent).map(|name| format!("{name:?}")).collect();
-    let (level, outcome) = match plan.is_destructive() {
-        _ if absent.is_empty() => return None,
-        true => (Level::Refusal, "no row is read, deleted or marked"),
-        false => (Level::Warning, "every row goes to the default destination or partition"),
-    };
-    let found =
-        format!("no polled table has column {}, by which rows are routed", absent.join(" or "));
-    let wanted = format!("a table that has it: without it {outcome}");
-    let fix = "correct the name in the routing; case counts";
-    Some(Finding::new(level, "routing_column", found, wanted, fix))
+    if plan.named_columns.is_empty() {
+        return None;
+    }
+    named::absent(&plan.named_columns, &columns.map(String::as_str).collect(), "polled")
 }
 
 /// Describes rows that the source cannot tell apart.

@@ -215,24 +215,21 @@ impl PostgresPoll {
         true
     }
 
-    /// Reports routing columns that no table has. Returns whether this table may be read.
+    /// Checks that the routed and the hidden columns exist. Returns whether this table may be read.
     fn check_routing(&mut self, cx: &mut SourceCtx<'_>, index: usize) -> bool {
         let columns = self.tables.iter().filter_map(|table| table.columns.as_ref()).flatten();
-        let Some(finding) = catalog::absent_routing_columns(&self.plan, columns) else {
+        let Some(finding) = catalog::absent_column(&self.plan, columns) else {
             self.misrouting = None;
             return true;
         };
-        let is_destructive = self.plan.is_destructive();
         if self.tables.iter().all(|table| table.columns.is_some() || table.error.is_some()) {
             if self.misrouting.as_ref() != Some(&finding) {
                 table::log(cx, &finding);
             }
-            if is_destructive {
-                self.tables[index].handle_finding(cx, &finding);
-            }
+            self.tables[index].handle_finding(cx, &finding);
             self.misrouting = Some(finding);
         }
-        !is_destructive
+        false
     }
 
     fn handle_answer(&mut self, cx: &mut SourceCtx<'_>, answer: Result<Vec<Rows>, ServerError>) {

@@ -22,6 +22,7 @@ pub const HOT: u64 = 40;
 /// Small batches, so that many are in flight; rows of a group stay in one partition.
 const BY_GROUP: &str = "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic = \"events\"\n\
     max_batch_bytes = \"64KiB\"\nmax_in_flight_batches = 8\n\
+    accept_risks = ['routing_identity']\n\
     [sources.shop.routing]\npartition_key_column = \"grp\"\n\
     on_row_moved = 'update_only'\n\
     [sources.shop.routing.topic_defaults]\npartitions_count = 3\n";

@@ -160,6 +160,7 @@ impl World {
              [sources.$name]\nkind = \"postgres_cdc\"\nto = \"down\"\n{retries}\
              connection = \"postgresql://postgres@{}/postgres\"\ntables = [\"public.events\"]\n\
              stream = \"$name\"\ntopic = \"rows\"\nmax_batch_bytes = \"64KiB\"\n\
+             accept_risks = ['routing_identity']\n\
              [sources.$name.routing]\npartition_key_column = \"grp\"\n\
              on_row_moved = 'update_only'\n\
              [sources.$name.routing.topic_defaults]\npartitions_count = {PARTITIONS}\n",

@@ -12,7 +12,9 @@ const PLAIN: &str = "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic =
 /// A source that routes by `kind`, with these lines in its admission.
 fn source(key: &str, admission: &str) -> String {
     format!(
-        "tables = [\"public.events\"]\n[sources.{key}.routing]\ntopic_column = \"kind\"\n\
+        "tables = [\"public.events\"]\n\
+         accept_risks = ['routing_identity']\n\
+         [sources.{key}.routing]\ntopic_column = \"kind\"\n\
          on_row_moved = 'update_only'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.{key}.routing.admission]\n{admission}\n"
@@ -261,7 +263,9 @@ fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row() {
         ("lines", "decoder = \"test_decoding\""),
     ];
     for (key, way) in ways {
-        stage.add_source(key, &format!("{BARE_LETTERS}{way}\n{}", source(key, LETTERS)));
+        let risks = "'routing_identity', 'letter_without_payload'";
+        let keys = source(key, LETTERS).replace("'routing_identity'", risks);
+        stage.add_source(key, &format!("{way}\n{keys}"));
     }
     let mut daemon = stage.all_streaming(1 + ways.len());
     stage.pg.sql(

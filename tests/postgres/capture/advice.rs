@@ -10,7 +10,9 @@ use super::switches::row_ids;
 use crate::support::stage::{Stage, limit};
 use crate::support::{Advice, Daemon, Port, Postgres, Stop, eventually, when};
 
-pub(super) const ROUTED: &str = "tables = [\"public.orders\"]\n[sources.shop.routing]\n\
+pub(super) const ROUTED: &str = "tables = [\"public.orders\"]\n\
+                                 accept_risks = ['routing_identity']\n\
+                                 [sources.shop.routing]\n\
                                  topic_column = \"note\"\ndefault_topic = \"orders\"\n\
                                  on_row_moved = 'update_only'\n\
                                  default_stream = \"$stream\"\n";

@@ -319,7 +319,9 @@ fn one_destination_at_a_time_keeps_the_order_across_destinations() {
     let test = "one_destination_at_a_time_keeps_the_order_across_destinations";
     let mut stage = Stage::new(
         "create table orders (id bigint primary key, kind text)",
-        "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+        "tables = [\"public.orders\"]\n\
+         accept_risks = ['routing_identity']\n\
+         [sources.shop.routing]\ntopic_column = \"kind\"\n\
          on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.shop.routing.admission]\nmax_concurrent_destinations = 1\n",
@@ -364,7 +366,9 @@ fn named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_o
     let test = "named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_other";
     let mut stage = Stage::new(
         "create table orders (id bigint primary key, kind text)",
-        "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+        "tables = [\"public.orders\"]\n\
+         accept_risks = ['routing_identity']\n\
+         [sources.shop.routing]\ntopic_column = \"kind\"\n\
          on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
          [sources.shop.routing.topic_defaults]\npartitions_count = 3\n\
@@ -492,7 +496,9 @@ fn a_topic_that_was_recreated_while_nobody_ran_is_told_once() {
 fn no_more_batches_are_out_than_may_be() {
     let mut stage = Stage::new(
         ORDERS,
-        "tables = [\"public.orders\"]\nmax_in_flight_batches = 2\n[sources.shop.routing]\n\
+        "tables = [\"public.orders\"]\nmax_in_flight_batches = 2\n\
+         accept_risks = ['routing_identity']\n\
+         [sources.shop.routing]\n\
          on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
          topic_column = \"note\"\ndefault_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
     );

@@ -114,6 +114,7 @@ fn route_explain_shows_the_event_without_its_stripped_and_excluded_columns() {
     let stage = stage(
         "create table t (id int primary key, kind text, secret text)",
         "exclude_columns = { t = [\"secret\"] }\n\
+         accept_risks = ['routing_identity']\n\
          [sources.shop.routing]\ntopic_column = \"kind\"\nstrip_routing_columns = true\n\
          on_row_moved = 'update_only'\n\
          default_stream = \"$stream\"\ndefault_topic = \"other\"",

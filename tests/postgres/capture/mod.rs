@@ -23,6 +23,7 @@ mod patterns;
 mod payloads;
 mod progress;
 mod publications;
+mod reloads;
 mod renames;
 mod repairs;
 mod routing;

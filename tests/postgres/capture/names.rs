@@ -47,6 +47,7 @@ fn data(got: &[Got]) -> Value {
 
 const STRIPPING: &str = r#"
 tables = ["events", "orders"]
+accept_risks = ['routing_identity']
 [sources.$key.routing]
 topic_column = "kind"
 on_row_moved = "update_only"
@@ -137,7 +138,7 @@ fn every_type_gives_the_expected_name_and_keeps_the_partition_of_its_text() {
         ),
     );
     let keys = format!(
-        "tables = {:?}\naccept_risks = [\"numeric_name\"]\n\
+        "tables = {:?}\naccept_risks = [\"numeric_name\", \"routing_identity\"]\n\
          [sources.$key.routing]\ntopic_column = \"v\"\n\
          on_row_moved = 'update_only'\n\
          partition_key_column = \"v\"\ndefault_topic = \"other\"\ndefault_stream = \"$stream\"\n\
@@ -238,7 +239,9 @@ fn a_refused_row_is_named_by_table_position_and_value() {
     for policy in policies {
         let dead = "admission.dead_letter = { stream = \"$stream\", topic = \"dead\" }";
         let keys = format!(
-            "tables = [\"events\"]\n[sources.{policy}.routing]\ntopic_column = \"kind\"\n\
+            "tables = [\"events\"]\n\
+             accept_risks = ['routing_identity']\n\
+             [sources.{policy}.routing]\ntopic_column = \"kind\"\n\
              on_row_moved = 'update_only'\n\
              default_topic = \"other\"\ndefault_stream = \"$stream\"\n\
              strip_routing_columns = true\n\

@@ -9,6 +9,7 @@ use crate::support::{Loopbacks, Postgres, eventually, when};
 const EVENTS: &str = "create table events (id bigint primary key, kind text)";
 const BY_KIND: &str = r#"
 tables = ["public.events"]
+accept_risks = ['routing_identity']
 [sources.shop.routing]
 topic_column = "kind"
 on_row_moved = "update_only"

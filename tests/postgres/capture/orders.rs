@@ -177,7 +177,9 @@ fn a_pause_lets_what_is_out_end_and_a_resume_repeats_nothing() {
 }
 
 /// By `kind`; `bad` is refused and kept.
-const STUCK: &str = "tables = [\"public.orders\"]\n[sources.shop.routing]\n\
+const STUCK: &str = "tables = [\"public.orders\"]\n\
+                     accept_risks = ['routing_identity']\n\
+                     [sources.shop.routing]\n\
                      topic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
                      on_row_moved = 'update_only'\n\
                      default_stream = \"$stream\"\n[sources.shop.routing.admission]\n\

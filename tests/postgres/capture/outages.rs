@@ -14,7 +14,9 @@ const EVENTS: &str = "create table events (id bigint primary key, kind text, not
 /// By `kind`, with these lines in `[routing]` and behind it.
 fn routed(more: &str) -> String {
     format!(
-        "tables = [\"public.events\"]\ndegraded_after = \"2s\"\n[sources.shop.routing]\n\
+        "tables = [\"public.events\"]\ndegraded_after = \"2s\"\n\
+         accept_risks = ['routing_identity']\n\
+         [sources.shop.routing]\n\
          on_row_moved = 'update_only'\n\
          topic_column = \"kind\"\ndefault_topic = \"unknown\"\ndefault_stream = \"$stream\"\n{more}"
     )

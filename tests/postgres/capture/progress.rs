@@ -292,7 +292,9 @@ fn a_slot_in_other_hands_is_waited_for_and_its_reader_named() {
 
 #[test]
 fn rows_before_one_that_stops_the_capture_arrive_once_however_often_it_starts() {
-    let routed = "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"note\"\n\
+    let routed = "tables = [\"public.orders\"]\n\
+                  accept_risks = ['routing_identity']\n\
+                  [sources.shop.routing]\ntopic_column = \"note\"\n\
                   on_row_moved = 'update_only'\n\
                   default_topic = \"orders\"\ndefault_stream = \"$stream\"\n";
     let renamed = "alter table orders rename to old; insert into old values (3); \

@@ -160,10 +160,10 @@ fn the_advised_identity_keeps_the_applications_statements_working() {
     ] {
         let publish = format!("create publication {SLOT} for table orders {narrowing}");
         let sql = format!("{ORDERS}; alter table orders add n int; {publish}; {sql}");
-        let stage = Stage::new(&sql, ROUTED);
+        let stage = Stage::new(&sql, &ROUTED.replace("'routing_identity'", ""));
         let (finding, exit) = stage.checked(code);
         let fails = stage.pg.try_sql_in("postgres", &format!("begin; {WRITE}; rollback")).is_err();
-        assert_eq!((exit == 1, fails), (code == "publication_identity", exit == 1), "{sql}");
+        assert_eq!((exit, fails), (1, code == "publication_identity"), "{sql}");
         let advice = Advice::of(&finding.expect(&sql)).choose(words);
         advice.follow(&stage.home, None, Some(&stage.pg));
         assert_eq!(stage.checked("routing_identity"), (None, 0), "{sql}");

@@ -135,7 +135,9 @@ fn held_rows_are_never_let_go_without_a_gap_record() {
 
 #[test]
 fn a_routing_column_is_missed_under_the_new_name_too() {
-    let source = "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"note\"\n\
+    let source = "tables = [\"public.orders\"]\n\
+                  accept_risks = ['routing_identity']\n\
+                  [sources.shop.routing]\ntopic_column = \"note\"\n\
                   on_row_moved = 'update_only'\n\
                   default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n";
     let mut stage = Stage::new(ORDERS, source);

@@ -92,6 +92,7 @@ allowlist = [{ stream = "$stream", topic = "all" }, { stream = "$stream", topic 
 /// One table routed by its column `kind`, another without that column.
 const BY_KIND: &str = r#"
 tables = ["public.events", "public.plain"]
+accept_risks = ['routing_identity']
 [sources.shop.routing]
 topic_column = "kind"
 on_row_moved = "update_only"
@@ -374,6 +375,7 @@ const KEYED: &str = "create table events \
 fn keyed(key: &str, routing: &str) -> String {
     format!(
         "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic = \"keyed\"\n\
+         accept_risks = ['routing_identity']\n\
          [sources.{key}.routing]\n{routing}\n\
          on_row_moved = 'update_only'\n\
          [sources.{key}.routing.topic_defaults]\npartitions_count = 4\n"

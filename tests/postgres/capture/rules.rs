@@ -81,7 +81,7 @@ fn a_row_follows_the_rules_from_its_snapshot_to_its_truncate() {
 fn check_asks_for_the_columns_of_the_rules_in_the_replica_identity() {
     let (code, said) = command(&stage("", "", UPDATE_ONLY), &["check"]);
     assert!(
-        code == 0 && said.contains("\"total\", which is not in the replica identity"),
+        code == 1 && said.contains("\"total\", which is not in the replica identity"),
         "{said}"
     );
     let (code, said) = command(&stage("", "", ""), &["check"]);

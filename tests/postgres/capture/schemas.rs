@@ -260,7 +260,8 @@ fn later_tables_are_routed_by_name_by_column_or_to_the_default() {
          default_stream = \"$stream\"\non_row_moved = \"delete_old\"\n\
          by_table.\"sales.fixed\" = {{ stream = \"$stream\", topic = \"fixed\" }}\n"
     );
-    let stage = Stage::new(SALES, &source);
+    let sql = format!("{SALES}; alter table sales.a add kind text, replica identity full");
+    let stage = Stage::new(&sql, &source);
     let mut daemon = stage.streaming();
     stage.pg.sql(
         "create table sales.fixed as select 1 id; create table sales.b as select 2 id, 'b' kind; \

@@ -25,6 +25,7 @@ const SLOT: &str = "tidegate_shop";
 const AT_ONCE: (&str, &str) = ("debug_logical_replication_streaming", "immediate");
 
 const ROUTED: &str = "tables = [\"public.orders\"]\nstreaming = \"on\"\n\
+    accept_risks = ['routing_identity']\n\
     [sources.shop.routing]\ntopic_column = \"kind\"\ndefault_topic = \"unknown\"\n\
     on_row_moved = 'update_only'\non_truncate = 'one_partition'\n\
     default_stream = \"$stream\"\n";
@@ -315,9 +316,12 @@ fn a_column_that_an_index_only_includes_is_no_part_of_the_key() {
     let table = "create table orders (id int, kind text, \
                  twice int generated always as (id * 2) stored, \
                  primary key (id) include (kind, twice))";
-    let stage = Stage::on(pg, table, ROUTED);
+    let mut stage = Stage::on(pg, table, ROUTED);
+    let accepting = stage.source.clone();
+    stage.source = accepting.replace("'routing_identity'", "");
+    assert!(stage.checked("routing_identity").0.is_some());
+    stage.source = accepting;
     let mut daemon = stage.streaming();
-    assert!(daemon.lines().iter().any(|line| line.contains("routing_identity")));
     stage.pg.sql("insert into orders values (1, 'a'); update orders set kind = 'b'");
     stage.wait_for(&mut daemon, "b", 1);
     daemon.stop();

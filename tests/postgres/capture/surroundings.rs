@@ -147,20 +147,13 @@ fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
     let settings = [("synchronous_commit", "local"), ("synchronous_standby_names", "ANY 1 (a, *)")];
     let stage = Stage::on(
         Postgres::start_with(&settings),
-        "create table orders (id int primary key, kind text generated always as ('a') stored) \
-         partition by range (id); \
+        "create table orders (id int primary key) partition by range (id); \
          create unlogged table fast partition of orders for values from (0) to (9)",
-        "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
-         on_row_moved = 'update_only'\n\
-         default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
+        "tables = ['public.orders']\nstream = '$stream'\ntopic = 'orders'",
     );
     let daemon = stage.streaming();
     let lines = daemon.lines();
-    for (code, words) in [
-        ("synchronous_standby:", "may wait"),
-        ("table_kind:", "public.fast"),
-        ("routing_column:", "public.orders.kind"),
-    ] {
+    for (code, words) in [("synchronous_standby:", "may wait"), ("table_kind:", "public.fast")] {
         assert!(lines.iter().any(|line| line.contains(code) && line.contains(words)), "{code}");
     }
     daemon.stop();

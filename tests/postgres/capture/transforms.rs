@@ -19,6 +19,7 @@ fn explain(stage: &Stage, row: &str) -> String {
 fn a_field_of_the_envelope_routes_a_row_and_the_edits_keep_its_digits_and_headers() {
     let source = r#"
 tables = ["public.events"]
+accept_risks = ['routing_identity']
 routing.on_row_moved = "update_only"
 [sources.shop.transforms.route]
 topic_field = "data.kind"
@@ -55,6 +56,7 @@ fn field_transforms_keep_the_destination_that_a_column_names() {
     let source = r#"
 tables = ["public.events"]
 envelope = "flat"
+accept_risks = ['routing_identity']
 [sources.shop.routing]
 topic_column = "kind"
 on_row_moved = "update_only"

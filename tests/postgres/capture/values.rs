@@ -138,7 +138,9 @@ fn what_json_has_no_number_for_is_told_apart_and_spoils_nothing() {
 fn binary_values_change_neither_where_a_row_goes_nor_its_partition() {
     let keyed = |stream: &str, key: &str, more: &str| {
         format!(
-            "tables = [\"public.events\"]\n{more}[sources.{key}.routing]\n\
+            "tables = [\"public.events\"]\n{more}\
+             accept_risks = ['routing_identity']\n\
+             [sources.{key}.routing]\n\
              topic_column = \"kind\"\npartition_key_column = \"owner\"\n\
              on_row_moved = 'update_only'\n\
              default_topic = \"unknown\"\ndefault_stream = \"{stream}\"\n\

@@ -21,10 +21,7 @@ fn check_names_the_guarantee_of_each_table() {
          create table own (id int, k int primary key); insert into own values (null, 1)"
     );
     let tables = ["orders", "identity", "cached", "pooled", "copy", "own"];
-    let keys = format!(
-        "tables = {tables:?}\n{BOUND}accept_risks = ['nullable_tracking_column']\n\
-         routing.partition_key_column = \"tenant\""
-    );
+    let keys = format!("tables = {tables:?}\n{BOUND}accept_risks = ['nullable_tracking_column']");
     let (code, said) = check(&stage_with(&sql, &keys));
     assert_eq!(code, 0, "{said}");
     for words in [
@@ -36,7 +33,6 @@ fn check_names_the_guarantee_of_each_table() {
         "CACHE 1",
         "public.own: a row that commits late can be missed",
         "of public.own increase, and rows below the cursor are never read",
-        "no polled table has column \"tenant\"",
         "no index of public.own",
         "rows of public.own with NULL",
     ] {

@@ -102,7 +102,7 @@ impl Policy {
              capture_operations = [\"INSERT\", \"UPDATE\", \"DELETE\"{truncate}]\n\
              retry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\nstreaming = \"{streaming}\"\n\
              max_in_flight_batches = {batches}\nmax_batch_bytes = \"{batch_bytes}\"\n\
-             commit_stop_grace = \"2s\"\n"
+             commit_stop_grace = \"2s\"\naccept_risks = [\"routing_identity\"]\n"
         );
         let mut add = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string");
         if self.route == Route::Bound {

@@ -146,6 +146,8 @@ pub struct Published {
     pub has_list: bool,
     /// The columns that its row filter reads.
     pub filtered: Vec<String>,
+    /// The generated columns that are sent, which needs Postgres 18.
+    pub sent_generated: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -363,8 +365,9 @@ impl Publication {
 impl Published {
     /// A table that is published with all its rows and columns.
     pub fn whole(table: &TableName) -> Published {
-        let (filter, unlisted, has_list, filtered) = Default::default();
-        Published { table: table.clone(), has_filter: false, filter, unlisted, has_list, filtered }
+        let (has_filter, filter, unlisted, has_list, filtered, sent_generated) = Default::default();
+        let table = table.clone();
+        Published { table, has_filter, filter, unlisted, has_list, filtered, sent_generated }
     }
 
     pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
@@ -377,6 +380,7 @@ impl Published {
                 unlisted: columns("unlisted")?,
                 has_list: row.value("has_list") == Some("t"),
                 filtered: columns("filtered")?,
+                sent_generated: columns("sent_generated")?,
             })
         })
     }

@@ -7,7 +7,10 @@ use std::sync::Arc;
 use super::facts::{ColumnFact, Table};
 use super::validate::{Identities, few};
 use crate::config::rules::RuleSet;
-use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName, Transform};
+use crate::config::{
+    Decoder, NamedColumn, OnRowMoved, Risk, RoutedPlan, RoutingPlan, TableName, Transform,
+    named_columns,
+};
 use crate::fanout::transform::hides_column;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
@@ -25,10 +28,14 @@ pub struct RowMoves {
     routes_deletes_by_old_row: bool,
     pub(super) has_row_headers: bool,
     transforms: Vec<Transform>,
+    /// The columns that routing reads and that transforms hide.
+    pub(super) named_columns: Vec<NamedColumn>,
+    pub(super) accepts_narrow_identity: bool,
 }
 
 impl RowMoves {
-    pub(crate) fn of(plan: &DeliveryPlan) -> RowMoves {
+    pub(crate) fn of(source: &RoutedPlan) -> RowMoves {
+        let plan = &source.delivery;
         let RoutingPlan { stream_column, topic_column, partition_key_column, .. } = &plan.routing;
         RowMoves {
             policy: plan.on_row_moved,
@@ -39,6 +46,8 @@ impl RowMoves {
             routes_deletes_by_old_row: plan.routes_deletes_by_old_row(),
             has_row_headers: plan.changes.has_row_headers,
             transforms: plan.transforms.clone(),
+            named_columns: named_columns(source),
+            accepts_narrow_identity: plan.accepted_risks.has(Risk::RoutingIdentity),
         }
     }
 
@@ -50,8 +59,8 @@ impl RowMoves {
         self.policy == OnRowMoved::DeleteOld
     }
 
-    pub(crate) fn has_route_columns(&self) -> bool {
-        !self.route_columns.is_empty()
+    pub(crate) fn names_columns(&self) -> bool {
+        !self.named_columns.is_empty()
     }
 
     pub(super) fn validate(&self, catalog: Identities<'_>) -> Vec<Finding> {
@@ -63,17 +72,10 @@ impl RowMoves {
         findings
     }
 
-    /// Reports why a DELETE in the table with these `columns` would miss its row's place, or would
-    /// not name its row.
+    /// Reports why a DELETE in the table with these `columns` would not name its row.
     fn validate_deletes(&self, catalog: Identities<'_>, columns: &[ColumnFact]) -> Option<Finding> {
         let table = &columns[0].table;
         let mut unsent = columns.iter().filter(|column| !column.key && !column.full);
-        if let Some(ColumnFact { name, .. }) = unsent.clone().find(|it| self.is_read_by_route(it)) {
-            let found = format!("a DELETE of {table} lacks {name:?}, by which its rows are routed");
-            let wanted = "a replica identity with that column, so that a DELETE follows its row";
-            let fix = catalog.widen(table, std::slice::from_ref(name));
-            return Some(Finding::new(Level::Warning, "routing_identity", found, wanted, fix));
-        }
         let payload = catalog.options.payload_column.as_ref().filter(|_| catalog.options.check);
         if unsent.any(|column| payload == Some(&column.name)) {
             let found = format!("a DELETE of {table} lacks payload_column, and sends no message");
@@ -118,10 +120,7 @@ impl RowMoves {
             let lacking = needed.filter(|column| !column.key);
             let lacking: Vec<String> = lacking.map(|column| column.name.clone()).collect();
             if !lacking.is_empty() {
-                // A table that was created in a captured schema must not stop the others.
-                let is_running = options.saved.is_some() && !options.check;
-                let goes_on = is_running && options.tables.by_pattern(&table.schema, &table.name);
-                let level = if goes_on { Level::Warning } else { Level::Refusal };
+                let level = catalog.refusal_level(table);
                 findings
                     .extend(refusal(catalog, table, &lacking).map(|it| Finding { level, ..it }));
             }

@@ -82,7 +82,7 @@ pub(super) fn sql(publication: &str, version: u32) -> String {
          THEN pg_catalog.pg_get_expr(r.prqual, t.relid) END AS filter, \
          ({columns} AND a.attgenerated = '' AND a.attnum <> ALL (r.prattrs)) AS unlisted, \
          ({columns} AND r.prqual::pg_catalog.text LIKE '%:varattno ' || a.attnum || ' %') \
-         AS filtered"
+         AS filtered, t.generated AS sent_generated"
     );
     format!(
         "SELECT schemaname AS schema, tablename AS name{} FROM {} t \

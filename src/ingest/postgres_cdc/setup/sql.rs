@@ -216,7 +216,8 @@ pub(super) fn columns_page(which: QueriedTables<'_>, first: Option<&TableName>) 
         "SELECT n.nspname AS schema, c.relname AS name, c.relreplident = 'f' AS is_full, \
          a.attname AS column, a.attnum AS number, \
          pg_catalog.format_type(a.atttypid, NULL) AS type_name, \
-         a.atttypid AS type_oid, a.attstorage <> 'p' AS is_long, \
+         a.atttypid AS type_oid, \
+         a.attstorage <> 'p' AND (c.reltoastrelid <> 0 OR c.relkind = 'p') AS is_long, \
          a.attgenerated <> '' AS generated, {BASE_TYPE} AS base_oid, \
          (c.relreplident = 'f' AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i \
          WHERE i.indrelid = c.oid AND i.indisprimary)) \

@@ -32,6 +32,8 @@ pub struct SetupSettings {
     pub operations: Operations,
     /// The routing columns.
     pub routed: RoutedBy,
+    /// The routing columns that the capture has seen in a table, which may have lost them since.
+    pub former_routing_columns: Vec<String>,
     /// The column that is the payload.
     pub payload_column: Option<String>,
     /// Stream transactions before their commit.
@@ -89,6 +91,7 @@ impl SetupSettings {
             decoder: Decoder::PgOutput,
             operations: Operations { insert: true, update: true, delete: true, truncate: true },
             routed: RoutedBy::default(),
+            former_routing_columns: Vec::new(),
             payload_column: None,
             streaming: false,
             binary: false,

@@ -1,6 +1,7 @@
 //! Tests the set-up state machine against a fake database.
 
 mod refusals;
+mod routing;
 mod waiting;
 
 use super::fixture::{

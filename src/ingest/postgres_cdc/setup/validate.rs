@@ -3,15 +3,17 @@
 
 mod columns;
 mod identity;
+mod routing;
 mod schemas;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use self::columns::narrowed;
-pub use self::columns::{columns, payload, routing, text_only};
+pub use self::columns::{columns, payload, text_only};
 pub use self::identity::Identities;
-pub use self::schemas::SCHEMA_PUBLICATIONS;
+pub use self::routing::{absent_column, unsent_columns};
+pub use self::schemas::{SCHEMA_PUBLICATIONS, tables_without_routing_column};
 use super::facts::{Publication, Published, Server, Slot, Table};
 use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
 use super::{SetupSettings, TableOwner, sql};

@@ -218,7 +218,10 @@ impl PostgresCdc {
         let (slot, encoder) = (&stream.saved_slot_state, &stream.encoder);
         let needs_text =
             stream.error_classifier.needs_text_format || stream.snapshots.queue.has_work();
+        let routed = cx.batch.producer().routed();
+        let former_routing_columns = routed.flat_map(|(_, columns)| columns).collect();
         let setup = Setup::new(SetupSettings {
+            former_routing_columns,
             binary: self.plan.binary && !needs_text,
             moves: self.row_move_policy.clone(),
             snapshot_exclude: stream.snapshots.excluded.clone(),

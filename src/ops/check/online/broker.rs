@@ -29,7 +29,7 @@ pub(super) fn finding(
             let (detail, advice) = foreign_session_refusal(plan);
             let seen = format!("{}: {detail}", FOREIGN_SESSION.code);
             let expected = "a session that belongs to this source";
-            Some(Finding::new(Class::Peer, subject, seen, expected, advice))
+            Some(Finding::new(Class::Risk, subject, seen, expected, advice))
         }
         Err(failure) => Some(failed_login(subject, plan, &failure)),
     }

@@ -56,7 +56,7 @@ pub(super) async fn ask(
     (is_imported, ownership): (bool, SlotOwnership),
     resolver: Rc<Resolver>,
 ) -> Database {
-    let moves = Some(RowMoves::of(&source.delivery));
+    let moves = Some(RowMoves::of(&source));
     let columns = source.delivery.columns.clone();
     let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
@@ -180,9 +180,10 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
         }
     }
     let tables: Vec<_> = tables.iter().map(|(table, names)| (*table, names.as_slice())).collect();
-    if !tables.is_empty() {
+    // A table that cannot be read yet may have the column.
+    if tables.len() == plan.tables.len() {
         let names = tables.iter().flat_map(|(_, names)| *names);
-        findings.extend(catalog::absent_routing_columns(plan, names));
+        findings.extend(catalog::absent_column(plan, names));
     }
     findings.extend(columns::findings(plan, &tables, None));
     Ok(findings)

@@ -73,6 +73,7 @@ fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Fi
     let class = match found.level {
         Level::Info => Class::Note,
         Level::Warning => Class::Warning,
+        _ if found.is_risk() => Class::Risk,
         Level::Wait | Level::Refusal => Class::Other,
     };
     Some(Finding::new(class, subject, &found.found, &found.wanted, found.fix.for_check()))
@@ -167,7 +168,7 @@ impl NamedDestinations<'_> {
                  \"off\" if that loss is acceptable",
             ),
             RequireDurable::Refuse => (
-                Class::Other,
+                Class::Risk,
                 "send to a new topic with durability = \"persisted\", because nothing is sent to \
                  this one; or accept the risk with `require_durable = \"warn\"` in \
                  [sources.<source>]",

@@ -42,7 +42,8 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
             match error {
                 None => usable = true,
                 Some(error @ ConnFailure::ClearText { .. }) => {
-                    findings.push(unusable(&subject, answers, error));
+                    findings
+                        .push(Finding { class: Class::Risk, ..unusable(&subject, answers, error) });
                 }
                 // Unlike an outage, this lasts, and it blocks whatever that node comes to lead.
                 Some(error) if error.is_tls() && answers.is_reached() => {

@@ -1,17 +1,11 @@
-//! Reports the columns that captured changes may lack, and checks the columns that the
-//! configuration names.
+//! Reports the columns that captured changes may lack, and checks `payload_column`.
 
 use super::super::SetupSettings;
 use super::super::facts::{ColumnFact, Published, Server};
-use super::identity::capture_only;
 use super::{Identities, few};
-use crate::config::{Decoder, Operations};
+use crate::config::Decoder;
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::value::has_binary_codec;
-
-/// Tables that get a finding of their own for one routing column.
-const MAX_TABLES_ADVISED: usize = 10;
 
 /// Reports columns whose values may be missing from changes.
 pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
@@ -124,15 +118,6 @@ pub fn narrowed(catalog: Identities<'_>) -> Vec<Finding> {
         let place = || format!("the publication's column list of {table}");
         let payload = options.payload_column.as_ref().filter(|name| unlisted.contains(name));
         findings.extend(payload.map(|name| without_payload(name, &place())));
-        if let Some(name) = unlisted.iter().find(|name| catalog.routes_by(table, name)) {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_column",
-                format!("rows are routed by column {name:?}, which is not in {}", place()),
-                "a replicated column: without it every row is routed as if it were NULL",
-                "in one transaction, remove the table and publish it with that column",
-            ));
-        }
     }
     if !narrowings.is_empty() {
         findings.push(Finding::new(
@@ -143,58 +128,6 @@ pub fn narrowed(catalog: Identities<'_>) -> Vec<Finding> {
             "rows and columns that the publication filters out are not captured, and no gap is \
              recorded for them",
         ));
-    }
-    findings
-}
-
-/// Checks that the routing columns exist in some table, and in the replica identity, which is all
-/// that a DELETE carries.
-pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
-    let Identities { columns, options, .. } = catalog;
-    let mut findings = super::schemas::routing(catalog);
-    // The DELETE of an outbox has no payload, and so no message to route.
-    let routes_deletes = options.operations.delete && options.payload_column.is_none();
-    let routing_columns = catalog.routing_columns();
-    for name in &routing_columns {
-        let having = columns.iter().filter(|column| column.name == *name);
-        if !columns.is_empty() && having.clone().next().is_none() {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_column",
-                format!("no captured table has column {name:?}, by which rows are routed"),
-                "a table that has it: without it every row is routed as if it were NULL",
-                "correct the name in the routing; case counts",
-            ));
-        }
-        let own = having.filter(|column| catalog.routes_by(&column.table, name));
-        let generated = own.clone().find(|column| column.generated);
-        if let Some(column) = generated.filter(|_| options.decoder == Decoder::PgOutput) {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_column",
-                format!("rows are routed by {}.{name}, which is generated", column.table),
-                "a replicated column: without it every row is routed as if it were NULL",
-                Fix::from("fill it by a trigger")
-                    .or("from Postgres 18 on, publish_generated_columns = stored"),
-            ));
-        }
-        let silent = own.filter(|column| !column.key && !column.full);
-        for ColumnFact { table, .. } in silent.filter(|_| routes_deletes).take(MAX_TABLES_ADVISED) {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_identity",
-                format!(
-                    "rows are routed by column {name:?}, which is not in the replica identity of \
-                     {table}"
-                ),
-                "a replica identity with that column: a DELETE carries only the identity columns, \
-                 so it is routed as if the column were missing, not to the row's destination",
-                catalog.widen(table, &routing_columns).or(Fix::setting(format!(
-                    "{}, which skips every deletion",
-                    capture_only(Operations { delete: false, ..options.operations })
-                ))),
-            ));
-        }
     }
     findings
 }

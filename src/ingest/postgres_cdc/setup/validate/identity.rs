@@ -60,6 +60,14 @@ impl Identities<'_> {
         self.rules.is_some_and(reads)
     }
 
+    /// The level of a refusal of `table`. A table that was created in a captured schema must not
+    /// stop the others, so a capture that has run before only warns of it.
+    pub fn refusal_level(&self, table: &TableName) -> Level {
+        let is_running = self.options.saved.is_some() && !self.options.check;
+        let goes_on = is_running && self.options.tables.by_pattern(&table.schema, &table.name);
+        if goes_on { Level::Warning } else { Level::Refusal }
+    }
+
     /// Whether the capture needs a publication that does not exist.
     pub fn lacks_publication(&self) -> bool {
         self.options.decoder == Decoder::PgOutput && self.publications.is_empty()
@@ -277,7 +285,7 @@ impl Identities<'_> {
     }
 
     /// The tables whose identity counts for `table`: its partitions, then itself.
-    fn holders(&self, table: &TableName) -> impl Iterator<Item = &Table> {
+    pub(super) fn holders(&self, table: &TableName) -> impl Iterator<Item = &Table> {
         let leaves =
             self.tables.iter().filter(move |it| it.root == *table && !it.is_root && it.kind == 'r');
         leaves.chain(self.tables.iter().find(|it| it.table == *table))

@@ -141,7 +141,7 @@ fn later_identity(schema: &str) -> Finding {
 }
 
 /// Reports the tables of the schemas that lack a routing column which other tables have.
-pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
+pub fn tables_without_routing_column(catalog: Identities<'_>) -> Vec<Finding> {
     let Identities { columns, options, .. } = catalog;
     let finding = |name: &String| {
         let has = |columns: &[ColumnFact]| columns.iter().any(|column| column.name == *name);
