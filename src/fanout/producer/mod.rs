@@ -425,6 +425,11 @@ impl Producer {
         self.queues.delivered_below(dest)
     }
 
+    /// Whether `require_durable` refuses this destination's topic.
+    pub(crate) fn refuses_as_volatile(&self, dest: DestId) -> bool {
+        self.destinations.at(dest).is_volatile
+    }
+
     /// The number of batches closed so far, which is also the number of the open batch.
     pub fn batches(&self) -> u64 {
         self.queues.batches()

@@ -135,8 +135,9 @@ impl<'a> DestinationView<'a> {
                 if let Some(reason) = self.queues.stuck(self.destinations, self.dest) {
                     return Some(DeliveryObstacle::Refused(reason));
                 }
+                // This is a refusal of the set-up, so it shows before any message waits.
                 if entry.is_volatile {
-                    return waits.then_some(DeliveryObstacle::NotDurable);
+                    return Some(DeliveryObstacle::NotDurable);
                 }
                 let failing = entry.facts.is_none() && entry.last_error.is_some()
                     || entry.is_held_by_exactly_once && entry.is_permission_denied();

@@ -153,6 +153,9 @@ impl TopicLookups {
         {
             self.pending_lookups.retain(|&dest, lookup| {
                 let entry = cx.destinations.at(dest);
+                if entry.is_volatile {
+                    return true;
+                }
                 let why = entry.last_error.as_deref().unwrap_or("no answer yet");
                 let text = format!("{:#} was not ready in time: {why}", entry.topic);
                 cx.notice_log.push(Notice::Unusual(text));
@@ -369,7 +372,7 @@ impl TopicLookups {
     }
 
     /// Schedules the retry of a failed lookup. Once the feed's start is over, a lookup is retried
-    /// only while a message waits for it.
+    /// only while a message waits for it, or while its topic is refused as volatile.
     fn schedule_lookup_retry(
         &mut self,
         cx: &mut LookupCtx<'_>,
@@ -384,7 +387,8 @@ impl TopicLookups {
         lookup.failures = lookup.failures.saturating_add(1);
         lookup.retry_not_before = cx.now + shorten_by_jitter(wait, rng);
         cx.queues.refresh(cx.now, cx.destinations, dest);
-        if self.startup_lookups_until.is_none() && !cx.queues.waits_for(dest) {
+        let is_needed = cx.queues.waits_for(dest) || cx.destinations.at(dest).is_volatile;
+        if self.startup_lookups_until.is_none() && !is_needed {
             self.pending_lookups.remove(&dest);
             close_breaker_if_idle(cx.destinations, cx.queues, dest);
         }

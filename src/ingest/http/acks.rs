@@ -96,6 +96,13 @@ impl AckTracker {
         has_recovered
     }
 
+    /// Forgets the requests that wait for a refused destination, and returns them.
+    pub fn take_refused(&mut self, is_refused: impl Fn(DestId) -> bool) -> Vec<RequestId> {
+        let refused = self.by_destination.iter().filter(|(dest, _)| is_refused(**dest));
+        let requests = refused.flat_map(|(_, entries)| entries).map(|entry| entry.request);
+        requests.filter(|request| self.requests.remove(request).is_some()).collect()
+    }
+
     /// Forgets every request, and returns those that still waited.
     pub fn clear(&mut self) -> Vec<RequestId> {
         std::mem::take(self).requests.into_keys().collect()

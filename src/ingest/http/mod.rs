@@ -49,6 +49,8 @@ pub(crate) const UNRESERVED_BYTES: u64 = 16 << 10;
 /// The largest credit that a request asks for, which any feed can obtain. The rest of a larger body
 /// is booked afterwards, so the budget is exceeded by one body at most.
 const MAX_CREDIT: u64 = FEED_SHARE / 2;
+/// The reply to a request for a topic that `require_durable` refuses.
+const NOT_DURABLE: &str = "the topic of a message acks before it writes to disk (not_durable)";
 
 /// Names one request for as long as the process runs.
 pub(crate) type RequestId = u64;
@@ -210,6 +212,9 @@ impl Http {
             return self.finish(cx, id, too_many(max));
         };
         let destinations = admitted.destinations();
+        if destinations.iter().any(|dest| cx.batch.producer().refuses_as_volatile(*dest)) {
+            return self.finish(cx, id, HttpReply::Unavailable(NOT_DURABLE.into()));
+        }
         if destinations.iter().any(|dest| self.acks.is_stalled(now, *dest)) {
             return self.deferred.push((id, submission));
         }
@@ -220,7 +225,7 @@ impl Http {
         self.acks.insert(now, id, count, cx.batch.producer().batches(), &destinations);
     }
 
-    /// Answers the requests whose messages are acked.
+    /// Answers the requests whose messages are acked, or whose topic has turned out to be volatile.
     fn reply_acked(&mut self, cx: &mut SourceCtx<'_>) {
         let SourceCtx { batch, actions, now, .. } = cx;
         let producer = batch.producer();
@@ -235,6 +240,10 @@ impl Http {
                 actions.push(reply(id, HttpReply::Delivered { messages }));
             },
         );
+        for id in self.acks.take_refused(|dest| producer.refuses_as_volatile(dest)) {
+            self.reserved.remove(&id);
+            actions.push(reply(id, HttpReply::Unavailable(NOT_DURABLE.into())));
+        }
         if self.reserved.len() < reservations && !self.reserving.is_empty() {
             actions.push(Action::Wake(now.mono));
         }

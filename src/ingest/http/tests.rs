@@ -86,3 +86,15 @@ fn a_stuck_destination_delays_only_the_requests_that_need_it() {
     assert_eq!(acked, [(3, 1), (2, 2)]);
     assert!(!acks.is_stalled(Millis(1_000), stuck) && acks.clear().is_empty());
 }
+
+#[test]
+fn a_refused_destination_fails_each_of_its_requests_once() {
+    let refused = DestId(0);
+    let healthy = DestId(1);
+    let mut acks = AckTracker::default();
+    acks.insert(Millis(0), 1, 2, 0, &[refused, healthy]);
+    acks.insert(Millis(0), 2, 1, 0, &[healthy]);
+    assert_eq!(acks.take_refused(|dest| dest == refused), [1]);
+    assert!(acks.take_refused(|dest| dest == refused).is_empty());
+    assert_eq!(acks.clear(), [2]);
+}

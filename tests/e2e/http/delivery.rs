@@ -124,6 +124,22 @@ fn a_source_that_cannot_start_answers_503() {
 }
 
 #[test]
+fn a_topic_that_acks_from_memory_is_refused_at_the_start_until_it_is_replaced() {
+    let timing = "ack_timeout = '1h'\nretry_interval = '50ms'\nmax_retry_interval = '50ms'";
+    let rig = Rig::new(&format!("{timing}\n{BOUND}"));
+    assert!(rig.broker.create_topic("hooks", "all", 1));
+    let daemon = rig.start();
+    let shows = |words: &str| rig.run(&["status"]).1.contains(words);
+    eventually(limit(), "a refusal", || when(shows("Degraded (not_durable)")));
+    rig.post("", "refused").assert(503, "not_durable");
+    rig.broker.delete_topic("hooks", "all").expect("a topic");
+    eventually(limit(), "a durable topic", || when(!shows("not_durable")));
+    rig.post("", "taken").assert(200, "");
+    assert_eq!(rig.payloads("all"), ["taken"]);
+    daemon.stop();
+}
+
+#[test]
 fn a_topic_that_acks_from_memory_is_named_and_its_loss_is_found_after_a_restart() {
     let rig = Rig::new(&format!("require_durable = 'warn'\n{BOUND}"));
     assert!(rig.broker.create_topic("hooks", "all", 1));
