@@ -44,6 +44,7 @@ pub(crate) fn download(
             }
             // Its text would quote the URL.
             Error::BadUri(_) => ("the URL is not valid".to_owned(), false),
+            refusal @ Error::Other(_) => (describe_error(&refusal), false),
             other => (describe_error(&other), true),
         };
         Failure { cause, is_transient }

@@ -13,6 +13,7 @@ use super::error::ConfigErrors;
 use super::http::listener::{self, TlsFiles};
 use super::plan::AdminPlan;
 use super::reader::{Document, Section, short, words};
+use super::risk::refuse_public_listener;
 use crate::secret::Secret;
 
 const LISTEN_EXPECTED: &str =
@@ -117,6 +118,7 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
         );
         return None;
     }
+    refuse_public_listener(&section, &listen.to_string(), !section.has("tls"));
     Some(AdminPlan { listen, token, tls })
 }
 

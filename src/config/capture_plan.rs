@@ -21,6 +21,8 @@ pub(crate) struct CaptureSettings {
     /// Whether the capture may read an existing slot without saved state. It may if the file names
     /// the slot, or accepts the risk.
     pub may_adopt_slot: bool,
+    /// The risks that the source accepts.
+    pub accepted_risks: super::AcceptedRisks,
     /// Publication. Default: the name of the slot.
     pub publication: String,
     /// The tables to publish.

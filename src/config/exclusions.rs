@@ -12,9 +12,18 @@ pub(crate) const PATTERN_RULES: &str = "an entry is one name in which case count
 /// The most names that the advice proposes.
 const MAX_PROPOSALS: usize = 5;
 
-/// The advice for an `entry` that matches none of the existing `names`. A name may be qualified, as
-/// in `public.secrets` or `shop/orders`.
+/// The advice for an `entry` that matches none of the existing `names`.
 pub(crate) fn advice_for_unmatched(entry: &str, names: &[String]) -> String {
+    let meant = meant_names(entry, names);
+    match meant.is_empty() {
+        true => format!("nothing, if it is created later; otherwise note that {PATTERN_RULES}"),
+        false => format!("if you mean {}, write that: {PATTERN_RULES}", meant.join(" and ")),
+    }
+}
+
+/// Those of `names` that an `entry` which matches none of them may have been meant for. A name may
+/// be qualified, as in `public.secrets` or `shop/orders`.
+pub(crate) fn meant_names<'n>(entry: &str, names: &'n [String]) -> Vec<&'n str> {
     let patterns = loose_patterns(entry);
     let is_meant = |name: &&str| {
         let name = name.to_lowercase();
@@ -28,10 +37,7 @@ pub(crate) fn advice_for_unmatched(entry: &str, names: &[String]) -> String {
         let is_close = |name: &&str| strsim::damerau_levenshtein(entry, name) <= 2;
         meant.extend(nearest(entry, &names).filter(is_close));
     }
-    match meant.is_empty() {
-        true => format!("nothing, if it is created later; otherwise note that {PATTERN_RULES}"),
-        false => format!("if you mean {}, write that: {PATTERN_RULES}", meant.join(" and ")),
-    }
+    meant
 }
 
 /// Whether `text` has signs that are special in a regular expression, and rare in a name.

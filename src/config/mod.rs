@@ -48,6 +48,7 @@ pub(crate) mod rules;
 mod secret;
 pub(crate) mod selection;
 pub(crate) mod service;
+mod shared_topics;
 pub(crate) mod sources;
 mod stand_in;
 mod summary;
@@ -146,6 +147,7 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
         direction::apply(&root, &daemon.state_dir, directions, &mut sources);
     }
     crossing::check(doc, &clusters, &mut sources);
+    shared_topics::check(&root, &sources.routed);
     http::listener::check_sharing(doc, &sources.routed, admin.as_ref());
     if let Some(daemon) = daemon.as_ref().filter(|_| !has_auto_buffers) {
         check_budget(&root, daemon);

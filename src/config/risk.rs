@@ -32,6 +32,26 @@ pub(crate) enum Risk {
     LetterWithoutPayload,
     /// A password or a token would travel without TLS to an address that is not private.
     ClearTextCredentials,
+    /// A Postgres connection checks less of the server's certificate than libpq would.
+    UnverifiedCertificate,
+    /// A table that inherits from a captured one is not captured.
+    Inheritance,
+    /// A captured table has a partition whose changes are not written to the WAL.
+    UnloggedPartition,
+    /// The publication lacks an operation that the capture asks for.
+    PublicationOperations,
+    /// An exclusion matches no table, and resembles the name of a captured one.
+    ExclusionUnmatched,
+    /// The partition of an excluded table is captured under its own name.
+    ExcludedPartitions,
+    /// A vacuum on the primary can invalidate the slot of a capture that reads a standby.
+    HotStandbyFeedback,
+    /// Postgres counts the capture as a synchronous standby.
+    SynchronousStandby,
+    /// A snapshot misses a row that moves, because the capture leaves out UPDATE.
+    SnapshotWithoutUpdates,
+    /// A TRUNCATE of one capture would remove the rows of another at their consumers.
+    SharedTopic,
 }
 
 /// The code of each risk. `docs/reference/risks.md` explains them.
@@ -45,6 +65,16 @@ const CODES: &[(&str, Risk)] = &[
     ("numeric_name", Risk::NumericName),
     ("letter_without_payload", Risk::LetterWithoutPayload),
     (clear_text::CODE, Risk::ClearTextCredentials),
+    ("unverified_certificate", Risk::UnverifiedCertificate),
+    ("inheritance", Risk::Inheritance),
+    ("unlogged_partition", Risk::UnloggedPartition),
+    ("publication_operations", Risk::PublicationOperations),
+    ("exclusion_unmatched", Risk::ExclusionUnmatched),
+    ("excluded_partitions", Risk::ExcludedPartitions),
+    ("hot_standby_feedback", Risk::HotStandbyFeedback),
+    ("synchronous_standby", Risk::SynchronousStandby),
+    ("snapshot_without_updates", Risk::SnapshotWithoutUpdates),
+    ("shared_topic", Risk::SharedTopic),
 ];
 
 impl Risk {
@@ -67,7 +97,7 @@ impl Risk {
     }
 }
 
-/// The risks that a source, a cluster or `[coordination]` accepts.
+/// The risks that a source, a cluster, `[admin]` or `[coordination]` accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AcceptedRisks(BTreeSet<Risk>);
 
@@ -136,6 +166,14 @@ pub(super) fn refuse_public_literals(
     }
 }
 
+/// Refuses a listener of the table `owner` that would receive credentials in clear text at a public
+/// IP address.
+pub(super) fn refuse_public_listener(owner: &Section<'_>, address: &str, is_clear_text: bool) {
+    let remedy = "set cert_file and key_file in tls, or listen on a private address";
+    let guard = AcceptedRisks::read(owner).credential_guard(is_clear_text, remedy, owner);
+    refuse_public_literals(owner, "listen", &guard, &[address]);
+}
+
 #[cfg(test)]
 impl<const N: usize> From<[Risk; N]> for AcceptedRisks {
     fn from(risks: [Risk; N]) -> AcceptedRisks {
@@ -198,6 +236,7 @@ mod tests {
                           transforms.route.topic_field = 'f'\n\
                           transforms.route.default_stream = 's'\n\
                           transforms.route.default_topic = 'x'\n";
+    const HOOK: &str = "[sources.x]\nkind = 'http'\nto = 'a'\nstream = 's'\ntopic = 'x'\n";
     const GROUP: &str = "[coordination]\ngroup = 'g'\n";
     const LOGIN: &str = "username = 'u'\npassword = 'hunter2'";
 
@@ -215,6 +254,8 @@ mod tests {
             ("sources.x", format!("{ROUTED}{url} = 'http://192.0.2.1/m'\n{header}")),
             ("sources.x", format!("{ROUTED}{url} = 'http://u:hunter2@192.0.2.1/m'")),
             ("sources.x", format!("{ROUTED}{url} = 'http://192.0.2.1/m?key=hunter2'")),
+            ("sources.x", format!("{HOOK}listen = '192.0.2.1:1'\ntoken = 'hunter2'")),
+            ("admin", "[admin]\nlisten = '192.0.2.1:1'\ntoken = 'hunter2'".into()),
             ("coordination", format!("{GROUP}etcd = ['http://192.0.2.1:1']\n{LOGIN}")),
         ] {
             let line = format!("{KEY} = [{:?}]", clear_text::CODE);
@@ -240,6 +281,24 @@ mod tests {
             format!("{GROUP}etcd = ['http://192.0.2.1:1']"),
         ] {
             assert_eq!(errors(&keys), "", "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_capture_that_would_lose_rows_is_refused_until_accepted() {
+        let capture = |key: &str, keys: &str| {
+            format!(
+                "[sources.{key}]\nkind = 'postgres_cdc'\nto = 'a'\nstream = 's'\ntopic = 'x'\n\
+                 connection = 'host=/run user=u'\ntables = ['s.t']\n{keys}\n"
+            )
+        };
+        let inserts = capture("x", "snapshot = 'initial'\ncapture_operations = ['INSERT']");
+        let shards = capture("y", "") + &capture("x", "snapshot = 'initial'\nrow_headers = true");
+        for (code, tables) in [("snapshot_without_updates", inserts), ("shared_topic", shards)] {
+            let line = format!("{KEY} = [{code:?}]");
+            let refusal = errors(&tables);
+            assert!(refusal.ends_with(&format!("{line} in [sources.x]")), "{refusal}");
+            assert_eq!(errors(&format!("{tables}{line}")), "", "{code}");
         }
     }
 

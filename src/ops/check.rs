@@ -6,8 +6,6 @@
 
 mod group;
 pub(crate) mod online;
-mod shared_topics;
-mod snapshot_operations;
 
 use std::io::ErrorKind;
 
@@ -20,7 +18,7 @@ use crate::batch::{FeedId, TopicName};
 use crate::config::http::HttpPlan;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{
-    Abi, Assertion, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
+    Abi, Assertion, Config, ConfigError, Listen, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
 };
 use crate::control;
 use crate::control::saved::{refuse_routed_entries, routed_start};
@@ -148,9 +146,6 @@ fn plan_findings(plan: &Config) -> Vec<Finding> {
     let refusals = plan.refused.iter().flat_map(|source| &source.errors);
     findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
-    findings.extend(plan.routed.iter().flat_map(connection_warnings));
-    findings.extend(plan.routed.iter().filter_map(snapshot_operations::without_updates));
-    findings.extend(shared_topics::warnings(&plan.routed));
     findings.extend(check_assertions(plan));
     findings
 }
@@ -208,14 +203,6 @@ fn warning(plan: &Config, warning: &ConfigError) -> Finding {
     let subject = format!("{}{line}{file}", warning.key);
     let advice = warning.advice.clone();
     Finding::new(Class::Warning, subject.trim_start(), &warning.seen, &warning.expected, advice)
-}
-
-/// Warnings about a connection string or its password file.
-fn connection_warnings(source: &RoutedPlan) -> impl Iterator<Item = Finding> {
-    source.postgres().into_iter().flat_map(|postgres| &postgres.warnings).map(|warning| Finding {
-        class: Class::Warning,
-        ..Finding::note(format!("sources.{}.connection", source.delivery.key), warning.clone())
-    })
 }
 
 /// Leaves out the sources of which only a cache could be compared with the clusters.
@@ -383,12 +370,16 @@ fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
     Some(Finding::new(Class::Config, format!("{table}.tls"), seen, expected, advice))
 }
 
-/// Off loopback, the admin interface has a token or a key.
+/// Off loopback, the admin interface has a token or a key. The reader of the configuration refuses
+/// a public address, but cannot judge a wildcard.
 fn admin_exposure(config: &Config) -> Option<Finding> {
     if config.admin_tls().is_some() {
         return None;
     }
-    let listen = &config.admin.as_ref().filter(|it| !it.listen.is_local())?.listen;
+    let listen = match &config.admin.as_ref()?.listen {
+        Listen::Tcp(address) if address.ip().is_unspecified() => address,
+        _ => return None,
+    };
     let table = if config.is_translated() { "[http.tls]" } else { "[admin.tls]" };
     let seen = format!("without TLS on {listen}, the token crosses the network in clear text");
     let expected = "TLS on an address other than loopback";
@@ -397,7 +388,8 @@ fn admin_exposure(config: &Config) -> Option<Finding> {
 }
 
 fn exposure(plan: &HttpPlan) -> Option<Finding> {
-    if plan.listener.address.is_loopback() || plan.listener.tls.is_some() || plan.path.is_none() {
+    let listener = &plan.listener;
+    if !listener.address.is_open_ended() || listener.tls.is_some() || plan.path.is_none() {
         return None;
     }
     let (key, seen) = match (&plan.token, &plan.basic_auth) {
@@ -407,8 +399,9 @@ fn exposure(plan: &HttpPlan) -> Option<Finding> {
         }
         (None, None) => return None,
     };
-    let note = Finding::note(format!("sources.{}.{key}", plan.key), seen);
-    Some(Finding { class: Class::Warning, ..note })
+    let advice = "if a public network reaches this machine, set cert_file and key_file in tls, or \
+                  listen on a private address";
+    Some(Finding::new(Class::Warning, format!("sources.{}.{key}", plan.key), seen, "", advice))
 }
 
 #[cfg(test)]
@@ -416,8 +409,8 @@ mod tests {
     use crate::config::{Config, SystemSecrets};
 
     #[test]
-    fn a_password_without_tls_is_warned_of_off_loopback() {
-        for (host, is_exposed) in [("0.0.0.0", true), ("127.0.0.1", false)] {
+    fn a_password_without_tls_is_warned_of_on_a_wildcard_address() {
+        for (host, is_exposed) in [("0.0.0.0", true), ("127.0.0.1", false), ("10.0.0.1", false)] {
             let text = format!(
                 "[daemon]\nstate_dir = '/s'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n\
                  [sources.x]\nkind = 'http'\nto = 'w'\nstream = 's'\ntopic = 't'\n\

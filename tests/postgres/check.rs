@@ -215,7 +215,9 @@ fn a_publication_that_lacks_a_table_is_found_with_the_statement_that_adds_it() {
     place.pg.sql(&advice);
     place.check().ok();
 
-    place.pg.sql("alter publication tidegate_shop set (publish = 'insert')");
+    place.pg.sql("alter publication tidegate_shop set (publish = 'insert, update, delete')");
+    place.check().only(1, ": publication_operations");
+    place.source = format!("accept_risks = ['publication_operations']\n{}", place.source);
     let checked = place.check();
     checked.ok();
     let (seen, _) = checked.noted("warning", ": publication_operations");

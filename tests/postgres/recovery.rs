@@ -183,10 +183,9 @@ fn ids_that_are_used_again_between_two_polls_are_read_and_updated_rows_are_not()
 }
 
 #[test]
-fn a_snapshot_without_updates_warns_in_check_and_in_the_log() {
-    let stage = stage("postgres_cdc", "snapshot = 'initial'\ncapture_operations = ['INSERT']");
+fn an_accepted_snapshot_without_updates_warns_in_the_log() {
+    let keys = "snapshot = 'initial'\ncapture_operations = ['INSERT']\n\
+                accept_risks = ['snapshot_without_updates']";
+    let stage = stage("postgres_cdc", keys);
     stage.streaming().says("snapshot_without_updates");
-    let config = stage.home.config_file().display().to_string();
-    let (_, out, errors) = stage.home.run(&["check", "--offline", "--config", &config]);
-    assert!(format!("{out}{errors}").contains("snapshot_without_updates"), "{out}{errors}");
 }

@@ -100,7 +100,6 @@ pub(super) fn read(
         source.table.put("commit_stop_grace", grace);
         source.table.put("exactly_once", exactly_once);
         add_routing(&mut source, routing, transforms);
-        accept_any_topic(&mut source.table);
     } else if let Some(TreeItem { place, .. }) = grace {
         let seen = "no effect, because a mirror commits nothing upstream";
         let advice = "remove the key; drain_timeout in [tidegate.daemon] limits a stop";
@@ -109,14 +108,6 @@ pub(super) fn read(
     input.skip(&["plugin_config_format", "verbose", "benchmark"]);
     input.finish();
     Some(source)
-}
-
-/// Iggy's runtime sends to a topic whatever its durability, so a translated source must do the
-/// same.
-fn accept_any_topic(table: &mut TreeItem) {
-    if table.get("kind").and_then(TreeItem::text) != Some("random") {
-        table.set("require_durable", "warn");
-    }
 }
 
 /// Takes `send_mode` and `background` where they say how messages are sent.
@@ -267,14 +258,6 @@ fn add_routing(
             if table.get(key).is_none() {
                 table.put(key, item);
             }
-        }
-    }
-    // Iggy's capture needs no replica identity with the routing columns, so neither may this one.
-    let is_capture = source.table.get("kind").and_then(TreeItem::text) == Some("postgres_cdc");
-    if is_capture && (routing.is_some() || all.iter().any(|(name, _)| name == "route")) {
-        let routing = routing.get_or_insert_with(|| source.table.place.child("routing").table());
-        if routing.get("on_row_moved").is_none() {
-            routing.set("on_row_moved", "update_only");
         }
     }
     source.table.put("routing", routing);

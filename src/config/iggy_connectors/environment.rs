@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::input::TranslationFindings;
 use super::tree::{KeyPlace, TreeItem, TreeValue};
+use crate::clear_text::CredentialGuard;
 use crate::config::reader::{nearest, words};
 use crate::config::{SecretError, Secrets, SystemSecrets};
 use crate::http_client::Failure;
@@ -29,6 +30,7 @@ pub(super) trait FileAccess {
         url: &Secret,
         headers: &[(String, Secret)],
         timeout: Duration,
+        guard: &CredentialGuard,
     ) -> Result<Vec<u8>, Failure>;
     /// Waits between two downloads.
     fn pause(&self, time: Duration);

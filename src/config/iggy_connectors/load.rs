@@ -70,7 +70,7 @@ pub(crate) fn load(
     credentials: bool,
 ) -> Result<Validated, ConfigErrors> {
     let opened = OpenedRuntime::new(file)?;
-    let translation = translate(opened.table, &opened.environment, opened.findings)?;
+    let translation = translate(opened.table, risks, &opened.environment, opened.findings)?;
     let validated = validate::validate(translation, risks, &opened.environment, credentials)?;
     let config = Config { file: Some(marked(&opened.path, risks)), ..validated.config };
     Ok(Validated { config, ..validated })
@@ -166,8 +166,9 @@ impl FileAccess for SystemDisk {
         url: &Secret,
         headers: &[(String, Secret)],
         timeout: Duration,
+        guard: &CredentialGuard,
     ) -> Result<Vec<u8>, Failure> {
-        http_client::download(url, headers, timeout, &CredentialGuard::AnyAddress)
+        http_client::download(url, headers, timeout, guard)
     }
 
     fn pause(&self, time: Duration) {

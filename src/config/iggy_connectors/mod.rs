@@ -31,7 +31,7 @@ use self::input::TranslationFindings;
 use self::runtime::Connectors;
 use self::tree::{KeyPlace, TreeItem};
 use super::reader::words;
-use super::{ConfigError, ConfigErrors, IggyConnector};
+use super::{ConfigError, ConfigErrors, IggyConnector, Risk};
 use crate::batch::SourceKey;
 
 /// The name of the runtime's own cluster, to which every source sends.
@@ -61,6 +61,7 @@ struct Translation {
 /// Translates the runtime's file and its connectors. Errors are those that stop every source.
 fn translate(
     file: TreeItem,
+    risks: &[Risk],
     environment: &Environment<'_>,
     findings: TranslationFindings,
 ) -> Result<Translation, ConfigErrors> {
@@ -70,8 +71,9 @@ fn translate(
             (directory::read(path, environment, &findings), path.place.clone())
         }
         Some(Connectors::Provider(provider)) if findings.errors.borrow().is_empty() => {
-            let files = provider.sources(environment, &findings).map_err(ConfigErrors::remote)?;
-            (files, provider.base_url.place.clone())
+            let guard = provider.guard(risks)?;
+            let files = provider.sources(environment, &guard, &findings);
+            (files.map_err(ConfigErrors::remote)?, provider.base_url.place.clone())
         }
         _ => Default::default(),
     };

@@ -12,9 +12,10 @@ use super::directory::{self, ConnectorFile, MAX_CONNECTORS};
 use super::environment::Environment;
 use super::input::{ConnectorInput, TranslationFindings};
 use super::tree::{KeyPlace, TreeItem, TreeValue};
+use crate::clear_text::{self, CredentialGuard};
 use crate::config::reader::{dotted, short, words};
 use crate::config::transforms::mapping::{origin, redact};
-use crate::config::{ConfigError, value};
+use crate::config::{ConfigError, ConfigErrors, Risk, value};
 use crate::secret::Secret;
 
 /// The deepest nesting of the reply. The translation must stay within that of the TOML parser.
@@ -71,15 +72,37 @@ impl Provider {
         Some(Provider { base_url, url, headers, timeout, retry, data_path, error_path })
     }
 
+    /// The addresses that the request may go to. It counts as a credential even without headers,
+    /// because the reply has the passwords of the sources. A public IP address is refused here.
+    pub fn guard(&self, accepted: &[Risk]) -> Result<CredentialGuard, ConfigErrors> {
+        let risk = Risk::ClearTextCredentials;
+        let host = match origin(self.url.expose()) {
+            Some((false, host, _)) if !accepted.contains(&risk) => host,
+            _ => return Ok(CredentialGuard::AnyAddress),
+        };
+        let advice = format!(
+            "enable TLS on the provider, and write base_url with https://; or accept the risk \
+             with --accept-risk {}",
+            risk.code()
+        );
+        let guard = CredentialGuard::PrivateOnly { advice };
+        if let Err(refusal) = guard.check_literal(&host) {
+            let said = words(clear_text::HARM, "TLS, or a private address", refusal.advice);
+            return Err(ConfigErrors::new(vec![self.base_url.place.finding(said)]));
+        }
+        Ok(guard)
+    }
+
     /// Requests the active sources. An error means that the provider has not supplied them.
     #[allow(clippy::result_large_err, reason = "once per start or reload")]
     pub fn sources(
         &self,
         environment: &Environment<'_>,
+        guard: &CredentialGuard,
         findings: &TranslationFindings,
     ) -> Result<Vec<ConnectorFile>, ConfigError> {
         let shown = redact(self.url.expose());
-        let data = self.download(environment).and_then(|body| self.data(&body, &shown));
+        let data = self.download(environment, guard).and_then(|body| self.data(&body, &shown));
         let mut data = data.map_err(|cause| {
             let seen = format!("GET {shown}: {cause}");
             let expected = "the active configurations";
@@ -105,14 +128,18 @@ impl Provider {
             .collect())
     }
 
-    fn download(&self, environment: &Environment<'_>) -> Result<Vec<u8>, String> {
+    fn download(
+        &self,
+        environment: &Environment<'_>,
+        guard: &CredentialGuard,
+    ) -> Result<Vec<u8>, String> {
         let header = |(name, item): &(String, TreeItem)| Some((name.clone(), item.text()?.into()));
         let headers: Vec<_> = self.headers.entries().iter().filter_map(header).collect();
         let timeout = value::duration(self.timeout.text().unwrap_or_default()).unwrap_or_default();
         let mut retries = 0;
         let mut pause = self.retry.first;
         loop {
-            match environment.disk.download(&self.url, &headers, timeout) {
+            match environment.disk.download(&self.url, &headers, timeout, guard) {
                 Ok(body) => return Ok(body),
                 Err(failure) if failure.is_transient && retries < self.retry.attempts => {}
                 Err(failure) if retries == 0 => return Err(failure.cause),

@@ -19,7 +19,7 @@ pub(super) fn accept(root: &mut TreeItem, risks: &[Risk]) {
             "clusters" => {
                 entries_mut(table).iter_mut().for_each(|(_, cluster)| add(cluster, &of_servers));
             }
-            "coordination" => add(table, &of_servers),
+            "admin" | "coordination" => add(table, &of_servers),
             _ => {}
         }
     }

@@ -13,6 +13,7 @@ use proptest::test_runner::RngSeed;
 
 use super::environment::FileAccess;
 use super::*;
+use crate::clear_text::CredentialGuard;
 use crate::config::{Config, Credentials, Edit, FieldTransform, FieldValue, Risk, Transform};
 use crate::http_client::Failure;
 use crate::secret::Secret;
@@ -52,7 +53,11 @@ impl FileAccess for Setup {
         url: &Secret,
         headers: &[(String, Secret)],
         timeout: Duration,
+        guard: &CredentialGuard,
     ) -> Result<Vec<u8>, Failure> {
+        // Every name has a public address here.
+        let refused = guard.check_literal("192.0.2.1");
+        refused.map_err(|it| Failure { cause: it.to_string(), is_transient: false })?;
         let headers = Vec::from_iter(headers.iter().map(|it| (&it.0, it.1.expose())));
         self.calls.borrow_mut().push(format!("{} {headers:?} {timeout:?}", url.expose()));
         self.replies.borrow_mut().pop_front().expect("a reply")
@@ -90,7 +95,7 @@ impl Setup {
         let connectors = if self.runtime.contains("[connectors]") { "" } else { RUNTIME };
         let file = TreeItem::parse(&format!("{}\n{connectors}", self.runtime), "config.toml")?;
         validate::validate(
-            translate(file, &environment, findings)?,
+            translate(file, &self.risks, &environment, findings)?,
             &self.risks,
             &environment,
             true,
@@ -362,6 +367,7 @@ fn the_admin_interface_is_reachable_only_with_a_key_and_keeps_its_tls() {
 #[test]
 fn a_webhook_keeps_its_path_and_its_endpoints_and_its_body() {
     let keys = "listen_addr = \"0.0.0.0:82\"\nmanagement_token = \"hunter2\"\n\
+                auth_bearer_token = \"hunter2\"\n\
                 endpoints = [{ endpoint_id = \"0123456789abcdef0123456789abcdef\" }]\n\
                 [transforms.delete_fields]\nenabled = true\nfields = [\"a\"]";
     let setup = with(&plugin("http", keys)).variable("SOURCE_X_PLUGIN_CONFIG_TOPIC_PATH", "t");
@@ -373,15 +379,18 @@ fn a_webhook_keeps_its_path_and_its_endpoints_and_its_body() {
     );
     assert_eq!(setup.toml()["sources"]["x"].get("transforms"), None);
     let seen = warnings(&setup);
-    assert!(seen.contains("anyone who reaches") && seen.contains("/admin/endpoints"), "{seen}");
+    assert!(seen.contains("/admin/endpoints"), "{seen}");
     assert!(seen.contains("delete_fields: no effect") && !seen.contains("hunter2"), "{seen}");
 }
 
 #[test]
-fn a_webhook_on_loopback_without_a_token_keeps_running() {
-    let setup = with(&plugin("http", "listen_addr = \"127.0.0.1:82\"\ntopic_path = \"t\""));
-    assert_source(&setup, "path = \"/topics/t\"\nallow_unauthenticated = true");
-    assert!(warnings(&setup).contains("anyone who reaches"));
+fn a_webhook_without_a_token_is_refused_until_its_key_accepts_that() {
+    let text = plugin("http", "listen_addr = \"127.0.0.1:82\"\ntopic_path = \"t\"");
+    let said = refusal(&text);
+    assert!(said.ends_with("allow_unauthenticated = true in [tidegate.sources.x]"), "{said}");
+    let setup = with(&text).runtime("[tidegate.sources.x]\nallow_unauthenticated = true");
+    assert_source(&setup, "path = \"/topics/t\"");
+    assert_eq!(setup.toml()["sources"]["x"].get("require_durable"), None);
 }
 
 #[test]
@@ -476,8 +485,7 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
     let routed = "mode = \"cdc\"\ntables = [\"a\"]\nrouting.topic_column = \"type\"";
     assert_source(
         &postgres(routed),
-        "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\", \
-         on_row_moved = \"update_only\" }",
+        "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\" }",
     );
     assert_source(
         &postgres("mode = \"cdc\"\ntables = [\"s.a\", \"a\", \"s.b\"]"),

@@ -5,7 +5,7 @@
 //! would break a connection that otherwise works, so Tidegate is more lenient. If the file is
 //! missing, `verify-ca` falls back to the system's authorities and reports that. `verify-full`
 //! trusts both the file and the system's authorities. `require` does not check the certificate even
-//! if the file exists, and warns about it.
+//! if the file exists. The first and the last case are the risk `unverified_certificate`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use super::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode, error}
 use crate::config::secret::{SecretError, Secrets};
 
 impl PostgresPlan {
-    /// Makes the default file the root certificate of `verify-ca`. Returns a warning where the
+    /// Makes the default file the root certificate of `verify-ca`. Returns a finding where the
     /// connection checks less than libpq would.
     pub(crate) fn apply_default_roots(&mut self, secrets: &dyn Secrets) -> Option<ConnInfoError> {
         if !self.lacks_roots() {

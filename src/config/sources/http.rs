@@ -18,6 +18,7 @@ use self::signature::SignaturePlan;
 use super::{SourcePlan, SourceTable, delivery};
 use crate::batch::SourceKey;
 use crate::config::reader::{ExpandedText, Section, short, words};
+use crate::config::risk::refuse_public_listener;
 use crate::config::routing::read_payload_routing;
 use crate::config::{AdminToken, DeliveryPlan};
 use crate::secret::Secret;
@@ -78,6 +79,12 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let iggy_api = section.boolean_or("iggy_api", false);
     let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));
     check_authentication(section, has_path);
+    if let Some(listener) = &listener {
+        // A signature keeps its secret, whereas the path of an endpoint is one.
+        let gets_secrets = ["token", "basic_auth", "endpoints"].iter().any(|key| section.has(key));
+        let is_clear_text = gets_secrets && !section.has("tls");
+        refuse_public_listener(section, &listener.address.to_string(), is_clear_text);
+    }
     for key in GUARDS.into_iter().filter(|key| !has_path && section.has(key)) {
         let advice = "set path, or give each endpoint its auth_type and auth_secret";
         section.warn(key, words("it guards only path, which is not set", "a path", advice));

@@ -12,8 +12,8 @@ use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
-    CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    Risk, TableName, TableSelection,
+    AcceptedRisks, CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy,
+    PayloadFormat, Risk, TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -31,6 +31,9 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
     let has_initial_snapshot = policy(section, "snapshot", &[("never", false), ("initial", true)]);
+    if has_initial_snapshot && operations.is_some_and(|it| !it.update) {
+        refuse_snapshot_without_updates(section);
+    }
     let max_repair_bytes = read_max_repair_bytes(section, has_initial_snapshot);
     let keeps_removed_partitions =
         policy(section, "on_partition_removed", &[("repair", false), ("keep_rows", true)]);
@@ -61,6 +64,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         postgres: Arc::new(postgres),
         slot,
         may_adopt_slot: section.has("slot") || delivery.accepted_risks.has(Risk::ForeignSlot),
+        accepted_risks: delivery.accepted_risks.clone(),
         publication,
         tables,
         decoder,
@@ -81,6 +85,20 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         lease: None,
     };
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
+}
+
+/// A table is read in chunks, so only its UPDATE delivers a row that moves into an earlier chunk.
+fn refuse_snapshot_without_updates(section: &Section<'_>) {
+    let risk = Risk::SnapshotWithoutUpdates;
+    if AcceptedRisks::read(section).has(risk) {
+        return;
+    }
+    let seen = "capture_operations lacks UPDATE, so a snapshot misses a row whose key is changed \
+                meanwhile, or any updated row of a table without a key";
+    let remedy = "give each table a replica identity, and then add UPDATE to capture_operations \
+                  and to the publication";
+    let advice = AcceptedRisks::advice(risk, remedy, section);
+    section.fail("snapshot", words(seen, "a capture of UPDATE", advice));
 }
 
 fn read_max_repair_bytes(section: &Section<'_>, has_initial_snapshot: bool) -> Option<u64> {
@@ -239,7 +257,13 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
     if let Some(secrets) = section.credentials() {
         login = login.following_files(section).with_passfile(secrets);
         if let Some(ConnInfoError { seen, expected, advice }) = login.apply_default_roots(secrets) {
-            section.warn("connection", words(seen, expected, advice));
+            let risk = Risk::UnverifiedCertificate;
+            if AcceptedRisks::read(section).has(risk) {
+                section.warn("connection", words(seen, expected, advice));
+            } else {
+                let advice = AcceptedRisks::advice(risk, &advice, section);
+                section.fail("connection", words(seen, expected, advice));
+            }
         }
     }
     for warning in &login.warnings {

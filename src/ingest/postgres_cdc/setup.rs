@@ -361,7 +361,8 @@ impl Setup {
     fn on_tables(&mut self, rows: &[Rows]) -> StepResult {
         self.tables = Table::read(&rows[..rows.len().min(1)])?;
         self.unwritable = unwritable::read(rows)?;
-        self.note(exclusions::unmatched(rows, &self.exclusions())?)?;
+        self.note(exclusions::unmatched(rows, &self.exclusions(), &self.options)?)?;
+        self.note(exclusions::captured_partitions(rows, &self.published, &self.options)?)?;
         self.tables.retain(|it| !self.options.tables.excludes(&it.root.schema, &it.root.name));
         if self.has_schemas() { Ok(self.ask(SetupState::Schemas)) } else { self.validate_tables() }
     }

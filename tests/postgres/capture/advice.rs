@@ -303,7 +303,8 @@ fn a_topic_that_is_not_durable() {
     let Some(control) = stage.switches("a_topic_that_is_not_durable") else { return };
     let options = [("durability", "replicated")];
     control.create_topic_with(&stage.stream, "orders", 1, &options).expect("a topic");
-    let daemon = stage.streaming();
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "not_durable");
     insert(&stage.pg, 1..=1);
     stage.delivers(&mut stage.recover(daemon, "not_durable", "warn"), &[1, 9]);
 }
@@ -343,7 +344,8 @@ fn a_standby_without_feedback_loses_its_slot_and_says_why() {
     primary.sql(&format!("{ORDERS}; create publication {SLOT} for table orders"));
     let Some(standby) = Postgres::start_second(&[]) else { return };
     standby.follow(&primary);
-    let stage = Stage::on(standby, "select", BOUND);
+    let source = format!("accept_risks = ['hot_standby_feedback']\n{BOUND}");
+    let stage = Stage::on(standby, "select", &source);
     // A standby creates a slot only at such a record of its primary.
     let runs = |daemon: &Daemon| {
         eventually(limit(), "a slot", || {

@@ -204,7 +204,8 @@ fn the_publication_of_another_capture_is_not_altered_and_a_table_renamed_into_it
 
 #[test]
 fn a_root_without_a_key_or_partitions_is_not_published() {
-    let stage = stage("create table a $key", "tables = [\"public.*\"]\nexclude_tables = [\"x\"]");
+    let stage =
+        stage("create table a $key", "tables = [\"public.*\"]\nexclude_tables = [\"later\"]");
     let mut daemon = stage.streaming();
     stage.pg.sql("create table p (id int) partition by range (id)");
     end_query_session(&stage);
@@ -231,7 +232,7 @@ fn a_table_that_is_renamed_to_an_excluded_name_leaves_the_publication() {
 #[test]
 fn a_first_start_does_not_publish_such_a_root_either() {
     let sql = "create table p (id int) partition by range (id)";
-    let stage = stage(sql, "tables = [\"public.*\"]\nexclude_tables = [\"x\"]");
+    let stage = stage(sql, "tables = [\"public.*\"]\nexclude_tables = [\"later\"]");
     let source = stage.reason(&mut stage.start(), "replica_identity");
     assert!(source["advice"].to_string().contains("ADD PRIMARY KEY"), "{source:#}");
 }
@@ -241,6 +242,21 @@ fn check_warns_if_an_exclusion_would_miss_partitions() {
     let sql = format!("create table a $key; create publication {SLOT} for all tables");
     let stage = stage(&sql, "tables = \"*\"\nexclude_tables = [\"audit\"]");
     assert!(stage.checked("excluded_partitions").0.is_some());
+}
+
+#[test]
+fn the_partitions_of_an_excluded_table_are_refused_until_they_are_excluded_too() {
+    let sql = format!(
+        "create table a $key; create table audit $key partition by range (id); \
+         create table audit_1 partition of audit default; create publication {SLOT} for all tables"
+    );
+    let mut stage = stage(&sql, "tables = '*'\nexclude_tables = ['audit']");
+    let mut daemon = stage.start();
+    let source = stage.reason(&mut daemon, "excluded_partitions");
+    assert!(source["detail"].to_string().contains("public.audit_1"), "{source:#}");
+    daemon.stop();
+    stage.source = stage.source.replace("'audit'", "'audit*'");
+    stage.streaming().stop();
 }
 
 #[test]
@@ -324,10 +340,12 @@ fn checked(stage: &Stage) -> String {
 fn an_exclusion_that_matches_no_table_is_named_by_check_and_in_the_log() {
     let keys = "tables = ['public.*']\nexclude_tables = ['public\\.secrets', 'log']\n\
                 snapshot = 'initial'\nsnapshot_exclude = ['Big']";
-    let stage =
+    let mut stage =
         stage("create table secrets $key; create table log $key; create table big $key", keys);
     let said = checked(&stage);
     assert_eq!(said.matches("matches no table").count(), 2, "{said}");
+    assert_eq!(stage.checked("exclusion_unmatched").1, 1, "{said}");
+    stage.source = format!("accept_risks = ['exclusion_unmatched']\n{}", stage.source);
     let daemon = stage.streaming();
     for meant in ["if you mean public.secrets", "if you mean public.big"] {
         assert!(said.contains(meant), "{said}");

@@ -222,7 +222,7 @@ fn status_names_a_table_that_was_excluded_for_a_time() {
 }
 
 #[test]
-fn check_warns_of_a_topic_that_gets_the_same_table_from_two_captures() {
+fn check_refuses_a_topic_that_gets_the_same_table_from_two_captures() {
     let stage = Stage::new(&tables(&["t"]), SOURCE);
     let chosen = "routing = { default_stream = '$', default_topic = 'other', topic_column = 'n', \
                   on_row_moved = 'update_only' }";
@@ -236,6 +236,9 @@ fn check_warns_of_a_topic_that_gets_the_same_table_from_two_captures() {
             topic.replace('$', &stage.stream)
         );
         std::fs::write(stage.home.config_file(), stage.config() + &shard).expect("a file");
-        assert_eq!(stage.checked("shared_topic").0.is_some(), is_shared, "{topic}");
+        let file = stage.home.config_file().display().to_string();
+        let (code, out, errors) = stage.home.run(&["check", "--offline", "--config", &file]);
+        let said = format!("{out}{errors}");
+        assert_eq!((code == 2, said.contains("shared_topic")), (is_shared, is_shared), "{said}");
     }
 }

@@ -163,7 +163,8 @@ fn a_table_that_inherits_is_named_and_its_updates_go_on_working() {
     let sql = "create table orders (id int primary key, note text); \
                create table child () inherits (orders); \
                create table listed (primary key (id)) inherits (orders)";
-    let mut tape = Tape::new(sql, &["public.orders", "public.listed"]);
+    let mut tape =
+        Tape::with(sql, &["public.orders", "public.listed"], "accept_risks = ['inheritance']\n");
     let lines = tape.daemon.lines();
     let told = lines.iter().find(|line| line.contains("inheritance")).expect("a warning");
     assert!(told.contains("public.child") && !told.contains("public.listed"), "{told}");

@@ -164,6 +164,7 @@ fn without_sslrootcert_the_default_file_is_used_or_a_finding_says_what_to_set() 
     for kind in ["postgres_cdc", "postgres_poll"] {
         let (mut stage, root) = with_tls();
         stage.kind = kind;
+        stage.source = format!("accept_risks = ['unverified_certificate']\n{}", stage.source);
         let home = stage.home.path().display().to_string();
         // The test's authority stands for a public one.
         let public = [("HOME", home.as_str()), ("SSL_CERT_FILE", root.as_str())];

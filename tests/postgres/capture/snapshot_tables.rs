@@ -46,7 +46,8 @@ fn a_snapshot_has_the_rows_and_columns_that_the_publication_sends() {
         insert into parent values (1); insert into child values (2);
         insert into split values (1), (2), (3)"#;
     for pg in [Some(Postgres::start()), Postgres::start_second(&[])].into_iter().flatten() {
-        let stage = Stage::on(pg, &format!("{tables}; {rows}"), &source("\"*\""));
+        let keys = format!("accept_risks = ['inheritance']\n{}", source("\"*\""));
+        let stage = Stage::on(pg, &format!("{tables}; {rows}"), &keys);
         let mut daemon = stage.streaming();
         assert_eq!(done(&stage, &mut daemon, 4).len(), 6);
         stage.pg.sql(&format!("truncate kinds, narrow, parent, split; {rows}"));
@@ -90,7 +91,8 @@ fn blocked_tables_hold_up_no_other_and_added_tables_follow() {
         insert into d values (4); create table e (id int primary key); insert into e values (5); \
         create publication tidegate_shop for table a_keyless, b_denied, c_guarded, d \
         with (publish = 'insert')";
-    let keys = format!("{}\ncapture_operations = [\"INSERT\"]", source("\"*\""));
+    let inserts = "capture_operations = ['INSERT']\naccept_risks = ['snapshot_without_updates']";
+    let keys = format!("{}\n{inserts}", source("\"*\""));
     let mut stage = Stage::new(tables, &keys);
     stage.pg.sql("alter role reader password 'secret'");
     stage.connection = stage.pg.url_of("reader", Some("secret"), "postgres");

@@ -150,7 +150,8 @@ fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
         "create table orders (id int primary key, kind text generated always as ('a') stored) \
          partition by range (id); \
          create unlogged table fast partition of orders for values from (0) to (9)",
-        "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+        "accept_risks = ['synchronous_standby', 'unlogged_partition']\n\
+         tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
          on_row_moved = 'update_only'\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
     );
@@ -158,7 +159,7 @@ fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
     let lines = daemon.lines();
     for (code, words) in [
         ("synchronous_standby:", "may wait"),
-        ("table_kind:", "public.fast"),
+        ("unlogged_partition:", "public.fast"),
         ("routing_column:", "public.orders.kind"),
     ] {
         assert!(lines.iter().any(|line| line.contains(code) && line.contains(words)), "{code}");

@@ -47,7 +47,7 @@ fn check_names_each_table_that_cannot_be_read_and_its_statement_mends_it() {
 #[test]
 fn check_refuses_a_standby() {
     let mut stage = Stage::new(TABLE, &keys(r#"["a"]"#));
-    let standby = Postgres::start();
+    let standby = Postgres::start_with(&[("hot_standby_feedback", "on")]);
     standby.follow(&stage.pg);
     stage.connection = standby.url();
     expect(&stage, &["check"], 1, &["snapshot_standby", "cannot write the watermarks"]);

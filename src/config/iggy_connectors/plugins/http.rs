@@ -16,11 +16,6 @@ pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut Translated
     table.put("listen", listen);
     let token = config.text("auth_bearer_token");
     if let Some(name) = config.text("topic_path") {
-        if token.is_none() {
-            let seen = "anyone who reaches the address can send to this path";
-            config.findings.warn(&name.place, words(seen, "a token", "set auth_bearer_token"));
-            table.set("allow_unauthenticated", true);
-        }
         table.put("path", name.prefixed("/topics/"));
         table.put("token", token);
     }

@@ -106,6 +106,20 @@ fn only_a_mapping_at_the_provider_gets_its_headers() {
     }
 }
 
+#[test]
+fn a_provider_at_a_public_address_needs_tls_until_the_flag_accepts_clear_text() {
+    let reply = active("{}");
+    for host in ["192.0.2.1", "p.invalid"] {
+        let url = format!("http://{host}/v1");
+        let setup = provided("", &[Ok(&reply)]).variable("CONNECTORS_BASE_URL", &url);
+        let errors = setup.errors();
+        assert!(errors.contains("--accept-risk clear_text_credentials"), "{errors}");
+        assert!(setup.calls.borrow().is_empty() && !errors.contains("hush"), "{errors}");
+        let setup = Setup { risks: vec![Risk::ClearTextCredentials], ..setup };
+        assert_eq!(setup.config().routed.len(), 1);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 

@@ -63,9 +63,12 @@ impl ListenAddress {
         is_name.then_some(ListenAddress::Name(host, port))
     }
 
-    /// Whether only this machine can connect. A name may resolve to any address.
-    pub fn is_loopback(&self) -> bool {
-        matches!(self, ListenAddress::Ip(address) if Listen::Tcp(*address).is_local())
+    /// Whether the file leaves open which networks can connect, as a name or a wildcard does.
+    pub fn is_open_ended(&self) -> bool {
+        match self {
+            ListenAddress::Ip(address) => address.ip().is_unspecified(),
+            ListenAddress::Name(..) => true,
+        }
     }
 
     /// Whether the kernel refuses to bind both. `[::]` includes the IPv4 addresses.

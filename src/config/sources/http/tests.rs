@@ -54,13 +54,13 @@ fn a_source_needs_a_secret_or_the_explicit_permission_on_every_address() {
 }
 
 #[test]
-fn a_name_other_than_localhost_is_not_loopback() {
-    let is_loopback = |host: &str| {
+fn a_wildcard_or_a_name_other_than_localhost_is_open_ended() {
+    let is_open = |host: &str| {
         let keys = format!("listen = \"{host}:8100\"\ntoken = \"t\"");
-        parse(&[&keys]).unwrap().listener.address.is_loopback()
+        parse(&[&keys]).unwrap().listener.address.is_open_ended()
     };
-    assert!(["127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "LocalHost"].into_iter().all(is_loopback));
-    assert!(!["0.0.0.0", "[::]", "192.0.2.1", "localhost.example"].into_iter().any(is_loopback));
+    assert!(!["127.0.0.2", "[::1]", "10.0.0.1", "LocalHost"].into_iter().any(is_open));
+    assert!(["0.0.0.0", "[::]", "localhost.example"].into_iter().all(is_open));
 }
 
 #[test]

@@ -55,14 +55,14 @@ impl Orphan<'_> {
         let kept = rules.filter(&ancestors);
         let hidden: Vec<_> =
             self.columns.iter().filter(|it| own.sends(it) && !kept.sends(it)).collect();
-        let warning = ancestors.first().filter(|_| !hidden.is_empty()).map(|parent| {
+        let note = ancestors.first().filter(|_| !hidden.is_empty()).map(|parent| {
             let found = format!(
                 "{name} appears to have been detached from {parent}, so {hidden:?} stay excluded"
             );
             let fix = Fix::from("nothing").or("give the table its own column list");
-            Finding { level: Level::Warning, ..names::refusal(found, "", fix) }
+            Finding { level: Level::Info, ..names::refusal(found, "", fix) }
         });
-        (ancestors, refusal.or(warning))
+        (ancestors, refusal.or(note))
     }
 
     /// Refuses a table that lacks an excluded column of the parent, and has another instead.

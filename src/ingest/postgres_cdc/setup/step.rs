@@ -8,11 +8,12 @@ use super::moves::RowMoves;
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
-    CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName,
+    CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, Risk, RoutingPlan, TableName,
     TableSelection,
 };
 use crate::ingest::postgres::catalog::TableFact;
-use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::publication_list;
@@ -48,6 +49,8 @@ pub struct SetupSettings {
     pub saved: Option<Saved>,
     /// Whether the slot is the capture's own, if it exists.
     pub ownership: SlotOwnership,
+    /// The codes of the risks that the source accepts.
+    pub accepted_risks: Vec<&'static str>,
     /// Continue after changes that are lost, and record the gap.
     pub accept_gap: bool,
     /// Only check, and change nothing.
@@ -97,6 +100,7 @@ impl SetupSettings {
             database: None,
             saved: None,
             ownership: SlotOwnership::Own,
+            accepted_risks: Vec::new(),
             accept_gap: false,
             check: false,
             known: Vec::new(),
@@ -115,8 +119,10 @@ impl SetupSettings {
 
     /// The options for a capture without saved state.
     pub(crate) fn of(plan: &CaptureSettings) -> SetupSettings {
+        let accepted = Risk::all().filter(|risk| plan.accepted_risks.has(*risk));
         SetupSettings {
             ownership: SlotOwnership::of(plan, None, false),
+            accepted_risks: accepted.map(Risk::code).collect(),
             tables: plan.tables.clone(),
             decoder: plan.decoder,
             operations: plan.operations,
@@ -133,6 +139,21 @@ impl SetupSettings {
             row_keys: plan.routing.partition_by == PartitionBy::Identity,
             ..SetupSettings::new(&plan.slot, &plan.publication)
         }
+    }
+
+    /// The finding for a risk. It is a refusal, or only a warning if the source accepts the risk.
+    pub(super) fn risk(
+        &self,
+        risk: Risk,
+        found: impl Into<String>,
+        wanted: impl Into<String>,
+        fix: impl Into<Fix>,
+    ) -> Finding {
+        let fix: Fix = fix.into();
+        if self.accepted_risks.contains(&risk.code()) {
+            return Finding::new(Level::Warning, risk.code(), found, wanted, fix);
+        }
+        Finding::refusal(risk.code(), found, wanted, fix.or(Fix::setting(risk.acceptance())))
     }
 }
 

@@ -15,7 +15,7 @@ pub use self::schemas::SCHEMA_PUBLICATIONS;
 use super::facts::{Publication, Published, Server, Slot, Table};
 use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
 use super::{SetupSettings, TableOwner, sql};
-use crate::config::{Decoder, Operations, TableName};
+use crate::config::{Decoder, Operations, Risk, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres::service::ManagedService;
@@ -66,8 +66,8 @@ pub fn server(server: &Server, options: &SetupSettings) -> Vec<Finding> {
             "raise it: a short stall would end the connection",
         ));
     }
-    findings.extend((server.standby && server.lacks_feedback).then(no_feedback));
-    findings.extend(server.may_wait_for_us.then(synchronous_standby));
+    findings.extend((server.standby && server.lacks_feedback).then(|| no_feedback(options)));
+    findings.extend(server.may_wait_for_us.then(|| synchronous_standby(options)));
     if server.keep_size == "-1" {
         findings.push(Finding::new(
             Level::Info,
@@ -112,16 +112,15 @@ fn encoding(name: &str, decoder: Decoder) -> Option<Finding> {
     }
 }
 
-fn no_feedback() -> Finding {
+fn no_feedback(options: &SetupSettings) -> Finding {
     let found = "hot_standby_feedback is off on this standby: a vacuum on the primary can \
-                 invalidate the slot";
-    Finding::new(Level::Warning, "hot_standby_feedback", found, "on", FEEDBACK)
+                 invalidate the slot, which loses its unread changes";
+    options.risk(Risk::HotStandbyFeedback, found, "on", FEEDBACK)
 }
 
-fn synchronous_standby() -> Finding {
-    Finding::new(
-        Level::Warning,
-        "synchronous_standby",
+fn synchronous_standby(options: &SetupSettings) -> Finding {
+    options.risk(
+        Risk::SynchronousStandby,
         "synchronous_standby_names matches this capture: commits of the application may wait for \
          Iggy, and count it as their second copy",
         "only the names of physical standbys",
@@ -238,8 +237,8 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
     found.extend(schemas::contents(catalog, server));
     found.extend(schemas::excluded_partitions(catalog));
     found.extend(narrowed(catalog));
-    found.extend(children(catalog.tables));
-    found.extend(unlogged(catalog.tables));
+    found.extend(children(catalog.tables, options));
+    found.extend(unlogged(catalog.tables, options));
     found
 }
 
@@ -301,11 +300,10 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupSettings) -> 
 
 /// Reports inheriting tables, whose rows appear in queries of a captured table but not in its
 /// changes.
-pub fn children(tables: &[Table]) -> Vec<Finding> {
+pub fn children(tables: &[Table], options: &SetupSettings) -> Vec<Finding> {
     let finding = |table: &Table| {
-        Some(Finding::new(
-            Level::Warning,
-            "inheritance",
+        Some(options.risk(
+            Risk::Inheritance,
             format!(
                 "tables that inherit from {} are not captured, such as {}",
                 table.table,
@@ -319,15 +317,14 @@ pub fn children(tables: &[Table]) -> Vec<Finding> {
 }
 
 /// Reports unlogged partitions.
-pub fn unlogged(tables: &[Table]) -> Option<Finding> {
+pub fn unlogged(tables: &[Table], options: &SetupSettings) -> Option<Finding> {
     let unlogged = tables
         .iter()
         .filter(|table| !table.is_root && (table.kind == 'f' || table.persistence != 'p'));
     let names: Vec<String> = unlogged.map(|table| table.table.to_string()).collect();
     (!names.is_empty()).then(|| {
-        Finding::new(
-            Level::Warning,
-            "table_kind",
+        options.risk(
+            Risk::UnloggedPartition,
             format!("rows of unlogged or foreign partitions are never captured: {}", few(&names)),
             "partitions whose changes are written to the WAL",
             "ALTER TABLE ... SET LOGGED; existing rows are not sent",
@@ -449,14 +446,21 @@ pub fn publications(catalog: Identities<'_>, slot: Option<&Slot>) -> Vec<Finding
     let wanted = [insert, update, delete, truncate];
     for (index, name) in ["INSERT", "UPDATE", "DELETE", "TRUNCATE"].into_iter().enumerate() {
         if wanted[index] && !found.iter().any(|publication| publication.operations[index]) {
-            findings.push(Finding::new(
-                Level::Warning,
-                "publication_operations",
-                format!("{} does not publish {name}", names(options)),
-                format!("{name}, which capture_operations asks for"),
-                "ALTER PUBLICATION ... SET (publish = '...'), or leave it out of \
-                 capture_operations",
-            ));
+            findings.push(
+                options.risk(
+                    Risk::PublicationOperations,
+                    format!(
+                        "{} does not publish {name}, so it would never be sent",
+                        names(options)
+                    ),
+                    format!("{name}, which capture_operations asks for"),
+                    Fix::sql(
+                        "give every published table a replica identity, and then add the operation \
+                     with ALTER PUBLICATION ... SET (publish = '...')",
+                    )
+                    .or(Fix::setting("leave it out of capture_operations in [sources.<source>]")),
+                ),
+            );
         }
     }
     // Ages are only an estimate, because other slots hold back a new slot's horizon. Skip a

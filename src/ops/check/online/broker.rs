@@ -57,7 +57,7 @@ fn login_finding(subject: String, plan: &MqttPlan, running: bool) -> Option<Find
         return Some(finding);
     }
     Some(Finding {
-        class: Class::Warning,
+        class: Class::Note,
         seen: format!("the login as the client {client_id:?} fails with {}", finding.seen),
         advice: "if the login is bound to the source's client_id, this is no fault; that id was \
                  not tried, because it would disconnect the running daemon, so see the source's \

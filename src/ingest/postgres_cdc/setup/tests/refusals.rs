@@ -183,7 +183,10 @@ fn what_a_publication_lacks_is_said() {
     set(&mut fake.publications[0], "delete", "f");
     set(&mut fake.publications[0], "age", "99");
     fake.published.push(published("audit"));
-    let codes: Vec<_> = ready(fake.run(saved("0/4000"))).notes.iter().map(|n| n.code).collect();
+    assert_eq!(refused(fake.clone().run(saved("0/4000"))).code, "publication_operations");
+    let accepting =
+        SetupSettings { accepted_risks: vec!["publication_operations"], ..saved("0/4000") };
+    let codes: Vec<_> = ready(fake.run(accepting)).notes.iter().map(|n| n.code).collect();
     assert_eq!(codes, ["tables_left_out", "publication_operations", "publication_younger"]);
 
     let by_hand = SetupSettings { tables: TableSelection::all(), ..options() };

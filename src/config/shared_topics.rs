@@ -1,19 +1,25 @@
-//! Warns if two captures can send tables of the same name to the same topic, as the shards of one
-//! database do. A TRUNCATE names only its table, so it removes the rows of both at a consumer.
+//! Refuses two captures that can send tables of the same name to the same topic, as the shards of
+//! one database do. A TRUNCATE names only its table, so it removes the rows of both at a consumer.
 
+use super::reader::{Section, words};
+use super::rules::DestinationTemplate;
+use super::selection::NamePattern;
+use super::sources::LocatedRouted;
+use super::{AcceptedRisks, DeliveryPlan, EnvelopePlan, Risk, RoutedPlan, TableName};
 use crate::batch::TopicName;
-use crate::config::rules::DestinationTemplate;
-use crate::config::selection::NamePattern;
-use crate::config::{DeliveryPlan, EnvelopePlan, RoutedPlan, TableName};
-use crate::ops::finding::{Class, Finding};
 
-pub(super) fn warnings(sources: &[RoutedPlan]) -> Vec<Finding> {
-    let first_warning = |source| sources.iter().find_map(|other| warning(source, other));
-    sources
-        .iter()
-        .filter(|source| repairs_with_truncate(source))
-        .filter_map(first_warning)
-        .collect()
+pub(super) fn check(root: &Section<'_>, sources: &[LocatedRouted]) {
+    let plans = || sources.iter().map(|source| &source.plan);
+    let is_accepted = |source: &RoutedPlan| source.delivery.accepted_risks.has(Risk::SharedTopic);
+    for source in plans().filter(|source| repairs_with_truncate(source) && !is_accepted(source)) {
+        let Some(seen) = plans().find_map(|other| harm(source, other)) else { continue };
+        let all = root.table_or_empty("sources");
+        let section = all.table_or_empty(&source.delivery.key);
+        let remedy = "give each capture a stream of its own, or remove TRUNCATE from the \
+                      capture_operations of both";
+        let advice = AcceptedRisks::advice(Risk::SharedTopic, remedy, &section);
+        section.fail_here(words(seen, "one capture for each table name in a topic", advice));
+    }
 }
 
 fn repairs_with_truncate(source: &RoutedPlan) -> bool {
@@ -26,7 +32,7 @@ fn repairs_with_truncate(source: &RoutedPlan) -> bool {
         && !matches!(capture.envelope, EnvelopePlan::Column { .. })
 }
 
-fn warning(source: &RoutedPlan, other: &RoutedPlan) -> Option<Finding> {
+fn harm(source: &RoutedPlan, other: &RoutedPlan) -> Option<String> {
     let own_plan = &source.delivery;
     let other_plan = &other.delivery;
     let is_same_cluster =
@@ -40,16 +46,11 @@ fn warning(source: &RoutedPlan, other: &RoutedPlan) -> Option<Finding> {
         let shared = topics(source, &table).into_iter().find(is_shared)?;
         Some((table, shared))
     })?;
-    let subject = format!("sources.{}: shared_topic", own_plan.key);
-    let seen = format!(
+    Some(format!(
         "a repair or a TRUNCATE of {table} would also remove the rows that sources.{} sends to \
          {topic:#}",
         other_plan.key
-    );
-    let expected = "one capture for each table name in a topic";
-    let advice = "give each capture a stream of its own, or remove TRUNCATE from the \
-                  capture_operations of both";
-    Some(Finding::new(Class::Warning, subject, seen, expected, advice))
+    ))
 }
 
 /// The tables and patterns that both captures select. Each schema is tried with each name, because
