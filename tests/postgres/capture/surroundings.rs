@@ -149,11 +149,14 @@ fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
         Postgres::start_with(&settings),
         "create table orders (id int primary key) partition by range (id); \
          create unlogged table fast partition of orders for values from (0) to (9)",
-        "tables = ['public.orders']\nstream = '$stream'\ntopic = 'orders'",
+        "accept_risks = ['synchronous_standby', 'unlogged_partition']\n\
+         tables = ['public.orders']\nstream = '$stream'\ntopic = 'orders'",
     );
     let daemon = stage.streaming();
     let lines = daemon.lines();
-    for (code, words) in [("synchronous_standby:", "may wait"), ("table_kind:", "public.fast")] {
+    for (code, words) in
+        [("synchronous_standby:", "may wait"), ("unlogged_partition:", "public.fast")]
+    {
         assert!(lines.iter().any(|line| line.contains(code) && line.contains(words)), "{code}");
     }
     daemon.stop();
