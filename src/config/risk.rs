@@ -13,10 +13,12 @@ const KEY: &str = "accept_risks";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
-    /// A captured row has text that is not UTF-8, whose invalid bytes would become U+FFFD.
+    /// A row of Postgres has text that is not UTF-8, whose invalid bytes would become U+FFFD.
     InvalidText,
     /// A replication slot exists although the capture has no saved state.
     ForeignSlot,
+    /// A capture has another publication while rows may still be repeated under their ids.
+    PublicationChanged,
     /// Row security hides rows from a poller, whose cursor then passes them.
     RowSecurity,
     /// A poller never reads a row whose tracking value or key is NULL.
@@ -38,6 +40,7 @@ pub(crate) enum Risk {
 const CODES: &[(&str, Risk)] = &[
     ("invalid_text", Risk::InvalidText),
     ("foreign_slot", Risk::ForeignSlot),
+    ("publication_changed", Risk::PublicationChanged),
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),

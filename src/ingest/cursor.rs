@@ -136,6 +136,8 @@ pub(crate) struct Cursor<K> {
     /// The number of each entry that replaces another, and the key of that other.
     replaced: VecDeque<(u64, (u64, u64))>,
     count_at: Option<Millis>,
+    /// The counted range keeps its start, because it will be read again.
+    pub holds_counted_range: bool,
 }
 
 impl<K: Clone + PartialEq> Default for Cursor<K> {
@@ -157,7 +159,15 @@ impl<K: Clone + PartialEq> Cursor<K> {
         let acked = CursorPosition { settled, passed, entries: 1, forgotten: None };
         let sealed = VecDeque::new();
         let replaced = VecDeque::new();
-        Cursor { read: acked.clone(), sealed, acked, journal, replaced, count_at: None }
+        Cursor {
+            read: acked.clone(),
+            sealed,
+            acked,
+            journal,
+            replaced,
+            count_at: None,
+            holds_counted_range: false,
+        }
     }
 
     /// The acked position.
@@ -187,7 +197,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     #[inline]
     pub fn pass(&mut self, rows: u64) -> &mut Option<K> {
         let CursorPosition { settled, passed, .. } = &mut self.read;
-        if passed[1].rows >= COUNTED_ROWS {
+        if passed[1].rows >= COUNTED_ROWS && !self.holds_counted_range {
             passed[0] = Passed { after: settled.clone(), rows: 0 };
             passed.swap(0, 1);
         }
@@ -266,6 +276,16 @@ impl<K: Clone + PartialEq> Cursor<K> {
         counted.rows = rows;
         next.rows = rows.min(next.rows + missed).max(next.rows);
         missed
+    }
+
+    /// The result of [`Cursor::handle_count`], which later counts then find again.
+    pub fn missed_rows(&self, rows: u64) -> u64 {
+        rows.saturating_sub(self.read.passed[0].rows)
+    }
+
+    /// Whether the counted range is so large that its start is due to move.
+    pub fn is_counted_range_full(&self) -> bool {
+        self.read.passed[1].rows >= COUNTED_ROWS
     }
 
     /// Later counts begin at the settled key, because other rows lie behind it than were read.

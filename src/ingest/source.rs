@@ -122,6 +122,12 @@ pub(crate) trait Source: Any + Send {
         Input::default()
     }
 
+    /// Whether messages beyond the checkpoint may have been sent before a crash or a rewind. A stop
+    /// is then not saved as a clean one, although nothing is in flight.
+    fn may_repeat(&self) -> bool {
+        false
+    }
+
     /// Gives up undelivered batches on an operator's request, see
     /// [`Abandon`](crate::status::admin_command::Abandon). Returns why not, or reports the outcome
     /// with [`Action::Abandoned`](super::io::Action::Abandoned).

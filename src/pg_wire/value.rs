@@ -117,6 +117,8 @@ impl Form {
     pub(crate) fn has_invalid_text(self, value: Column<'_>) -> bool {
         let is_text = |kind: Codec| matches!(kind, Codec::Text | Codec::Json | Codec::Jsonb);
         match (value, self.codec) {
+            // Such a byte is written as an escape.
+            (_, Codec::Char | Codec::Array(oid::CHAR)) => false,
             (Column::Text(text), _) => !string::is_utf8(text),
             (Column::Binary(bytes), Codec::Array(element)) => {
                 is_text(codec(element)) && !array::elements(bytes).all(string::is_utf8)

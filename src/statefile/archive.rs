@@ -11,7 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::routed::{DeliveryCounters, DeliveryState, OpaqueCheckpoint};
-use super::snapshots::{Cursor, SlotSnapshots, Snapshots, TableSnapshot};
+use super::snapshots::{Cursor, Reading, SlotSnapshots, Snapshots, TableSnapshot};
 use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, OpaqueState,
     RoutedTable, StateFile, UnfinishedState,
@@ -294,7 +294,7 @@ stored! {
         is_requested: bool,
         condition: Option<String>,
         key: Vec<String>,
-        order: String,
+        reading: String,
         cursor: Reached,
     }
 
@@ -357,6 +357,16 @@ impl Stored<Arc<str>> for String {
 
     fn load(self) -> Arc<str> {
         self.into()
+    }
+}
+
+impl Stored<Reading> for String {
+    fn store(reading: &Reading) -> String {
+        reading.encode()
+    }
+
+    fn load(self) -> Reading {
+        Reading::decode(&self)
     }
 }
 

@@ -12,13 +12,15 @@ pub(crate) struct SnapshotRequest {
     pub table: TableName,
     /// An SQL condition on the rows, as the operator wrote it.
     pub condition: Option<String>,
+    /// The column in whose order the rows are sent, in place of the key's.
+    pub order_by: Option<String>,
     /// Whether a TRUNCATE is sent before the rows.
     pub truncates: bool,
 }
 
 impl SnapshotRequest {
     pub fn of_all_rows(table: TableName) -> SnapshotRequest {
-        SnapshotRequest { table, condition: None, truncates: false }
+        SnapshotRequest { table, condition: None, order_by: None, truncates: false }
     }
 }
 

@@ -13,7 +13,7 @@ use super::client::DaemonClient;
 use super::model::{Report, Routed, Source, Text};
 use super::tables::span;
 use super::target::TargetArgs;
-use crate::admin::snapshot_request::parse_table;
+use crate::admin::snapshot_request::{parse_column, parse_table};
 use crate::cli::confirm::confirm;
 use crate::cli::{Exit, report};
 use crate::config::{TableName, row_condition};
@@ -63,6 +63,9 @@ pub(in crate::cli) struct SnapshotArgs {
     /// Send only the rows that meet this SQL condition
     #[arg(long = "where", value_name = "CONDITION", value_parser = row_condition)]
     condition: Option<String>,
+    /// Send the rows in ascending order of this column, with NULL last; default: in key order
+    #[arg(long, value_name = "COLUMN", value_parser = parse_column, conflicts_with = "truncate")]
+    order_by: Option<String>,
     /// First send a TRUNCATE to every partition, so that consumers drop the rows that they have
     #[arg(long, conflicts_with = "condition")]
     truncate: bool,
@@ -144,6 +147,9 @@ pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
     // An older daemon refuses a field that it does not know.
     if args.truncate {
         body["truncate"] = true.into();
+    }
+    if let Some(column) = &args.order_by {
+        body["order_by"] = column.as_str().into();
     }
     let table = Text::from(args.table.to_string());
     let begun = Instant::now();

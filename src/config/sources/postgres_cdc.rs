@@ -62,6 +62,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         slot,
         may_adopt_slot: section.has("slot") || delivery.accepted_risks.has(Risk::ForeignSlot),
         publication,
+        may_renumber_rows: delivery.accepted_risks.has(Risk::PublicationChanged),
         tables,
         decoder,
         streaming,

@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, Level};
 use super::fix::Fix;
-use crate::config::TableName;
+use crate::config::{Risk, TableName};
 use crate::fanout::route::{RouteError, WRITTEN_RULES};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::source::SourceError;
@@ -39,6 +39,26 @@ pub(crate) fn unroutable(schema: &str, name: &str, error: &RouteError) -> Source
     let fix = fix.or("change the routing");
     let problem = fix.problem(reason::ROUTING_COLUMN_MISSING, error.to_string());
     SourceError::of(SourceError::BadMessage, problem)
+}
+
+/// The error for a `row` whose `column` has text that is not UTF-8. A change in the WAL keeps its
+/// bytes, so correcting the table helps only if the row `is_queried`.
+#[cold]
+pub(crate) fn invalid_text_error(row: &str, column: &str, is_queried: bool) -> SourceError {
+    let found = format!(
+        "column {column:?} of {row} has bytes that are not in the encoding UTF-8, and would arrive \
+         as U+FFFD"
+    );
+    let mut fix = Fix::default();
+    if is_queried {
+        fix = Fix::sql("convert the column's values to UTF-8");
+    }
+    let fix = fix
+        .or(Fix::setting("add the column to `exclude_columns` in [sources.<source>]"))
+        .or(Fix::setting(Risk::InvalidText.acceptance()));
+    let finding = Finding::refusal(Risk::InvalidText.code(), found, "", fix);
+    let reason = Reason { code: finding.code, ..reason::CAPTURE_REFUSED };
+    SourceError::of(SourceError::BadMessage, finding.problem(reason))
 }
 
 /// A session could not be opened, or has ended without a replication error.

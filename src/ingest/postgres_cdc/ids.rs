@@ -9,6 +9,8 @@
 //! The timeline is the one on which the commit was written, so that following a promoted standby
 //! does not change the id of an old row. This formula must never change, because consumers
 //! deduplicate by id across our releases.
+//!
+//! A row of a snapshot has no place in the WAL, so its id comes from [`snapshot_row_id`].
 
 use twox_hash::XxHash3_128;
 
@@ -27,18 +29,23 @@ pub struct RowIds {
     /// The last transaction, for which the hash input is prepared.
     last: Option<Lsn>,
     fields: [u8; 28],
+    /// Overrides the formula while a row of a snapshot is appended.
+    pub fixed: Option<u128>,
 }
 
 impl RowIds {
     /// For the cluster with this identifier and history.
     pub fn new(system_id: u64, timelines: Timelines) -> RowIds {
-        RowIds { system_id, timelines, last: None, fields: [0; 28] }
+        RowIds { system_id, timelines, last: None, fields: [0; 28], fixed: None }
     }
 
     /// The id of the row with number `ordinal` in the transaction committed at `commit_lsn`. Never
     /// 0, which servers take as "none".
     #[inline]
     pub fn id(&mut self, commit_lsn: Lsn, ordinal: u64) -> u128 {
+        if let Some(id) = self.fixed {
+            return id;
+        }
         if self.last != Some(commit_lsn) {
             self.turn_to(commit_lsn);
         }
@@ -58,6 +65,14 @@ impl RowIds {
 /// The id of one row of a transaction that was committed on `timeline`: see [`RowIds::id`].
 pub fn cdc_id(system_id: u64, timeline: u32, commit_lsn: Lsn, ordinal: u64) -> u128 {
     RowIds::new(system_id, Timelines::only(timeline)).id(commit_lsn, ordinal)
+}
+
+/// The id of a row of a snapshot, whose `values` are as a DataRow has them. They include the key,
+/// or else the row's place in the table's file, so equal rows have different ids. Each snapshot has
+/// its own `seed`, so that consumers do not drop a later one.
+#[inline]
+pub fn snapshot_row_id(seed: u64, values: &[u8]) -> u128 {
+    XxHash3_128::oneshot_with_seed(seed, values).max(1)
 }
 
 #[cfg(test)]

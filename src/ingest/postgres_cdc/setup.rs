@@ -555,7 +555,6 @@ impl Setup {
             timelines: self.timelines.clone(),
             wal_end: identity.wal_end,
             database: server.database.clone(),
-            is_sql_ascii: server.encoding == "SQL_ASCII",
             version: server.version,
             wal_sender_timeout: server.sender_timeout,
             start_at,

@@ -24,6 +24,9 @@ use crate::time::{Millis, Now};
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
 /// The time after which a crowded journal should have had room, if no value is about to settle.
 const CROWDED_FOR: Duration = Duration::from_secs(5);
+/// The pauses before a rereading, if the last one has found nothing.
+const LEAST_PAUSE: Duration = Duration::from_secs(20);
+const MOST_PAUSE: Duration = Duration::from_secs(600);
 
 /// What a count means for the reading of its table.
 pub(super) enum CountVerdict {
@@ -32,6 +35,34 @@ pub(super) enum CountVerdict {
     JournalCleared,
     /// The counted range has unsent rows. A count cannot tell which, so the others repeat.
     Reread,
+}
+
+/// Spaces out rereadings that find nothing, after which as many rows are missed as before. New late
+/// rows can look the same, so a rereading is only ever delayed, and never dropped.
+#[derive(Default)]
+struct RereadBackoff {
+    /// The missed rows of the last count.
+    missed: u64,
+    pause: Duration,
+    /// When the delayed rereading is due.
+    due_at: Option<Millis>,
+}
+
+impl RereadBackoff {
+    /// Takes the `missed` rows of a count. If a rereading is due, returns how many it looks for.
+    fn handle_count(&mut self, now: Millis, missed: u64, may_wait: bool) -> Option<u64> {
+        if missed == 0 || missed != self.missed {
+            // A deleted row may hide one for which a rereading was delayed.
+            let delayed = self.due_at.map_or(0, |_| self.missed);
+            *self = RereadBackoff { missed, ..RereadBackoff::default() };
+            return Some(missed.max(delayed)).filter(|rows| *rows > 0);
+        }
+        if self.due_at.is_none() {
+            self.pause = (self.pause * 2).clamp(LEAST_PAUSE, MOST_PAUSE);
+            self.due_at = Some(now + self.pause);
+        }
+        self.due_at.take_if(|at| *at <= now || !may_wait).map(|_| missed)
+    }
 }
 
 /// The counts of one table.
@@ -46,6 +77,7 @@ pub(super) struct RowCountAudit {
     crowded_since: Option<Millis>,
     /// The count is of the rows beyond the cursor.
     is_beyond: bool,
+    backoff: RereadBackoff,
 }
 
 impl RowCountAudit {
@@ -109,8 +141,13 @@ impl RowCountAudit {
             }
             return if is_stale { CountVerdict::JournalCleared } else { CountVerdict::Continue };
         }
-        let missed = cursor.handle_count(rows);
-        if missed > 0 && is_ordered {
+        let missed = if is_ordered { cursor.missed_rows(rows) } else { 0 };
+        let due = self.backoff.handle_count(cx.now.mono, missed, !cursor.is_counted_range_full());
+        cursor.holds_counted_range = self.backoff.due_at.is_some();
+        if cursor.holds_counted_range {
+            return CountVerdict::Continue;
+        }
+        if let Some(missed) = due {
             let text = format!(
                 "rows_reread: {missed} rows of {table} appeared behind the cursor, so the last \
                  {rows} rows are sent again; a longer look_back avoids such duplicates"
@@ -119,6 +156,7 @@ impl RowCountAudit {
             cx.request(Action::CountError(text));
             return CountVerdict::Reread;
         }
+        let missed = cursor.handle_count(rows);
         if missed > 0 {
             self.is_random = cursor.settled().is_some_and(CursorKey::is_random_uuid);
             self.missed += missed;
@@ -132,6 +170,12 @@ impl RowCountAudit {
     }
 
     pub fn condition(&self, table: &TableName, now: Millis) -> Option<(Reason, String)> {
+        if self.backoff.due_at.is_some() {
+            let missed = describe(table, self.backoff.missed);
+            let pause = self.backoff.pause.as_secs();
+            let detail = format!("{missed}; the table is read again after a pause of {pause} s");
+            return Some((reason::ROWS_MISSED, detail));
+        }
         let is_recent = self.missed_at.is_some_and(|at| now.since(at) < SHOWN_FOR);
         let reason = if self.is_random { reason::RANDOM_CURSOR } else { reason::ROWS_MISSED };
         is_recent.then(|| (reason, describe(table, self.missed)))
@@ -174,4 +218,28 @@ pub(super) fn wait(
         },
         detail,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rereadings_that_find_nothing_become_rare() {
+        let mut backoff = RereadBackoff::default();
+        let is_due = |second: &u64| backoff.handle_count(Millis(second * 1000), 3, true).is_some();
+        let due: Vec<u64> = (0..=2000).step_by(10).filter(is_due).collect();
+        assert_eq!(due, [0, 30, 80, 170, 340, 670, 1280, 1890]);
+    }
+
+    #[test]
+    fn another_count_or_a_full_range_ends_the_pause() {
+        for (missed, may_wait, sought) in [(4, true, 4), (0, true, 3), (3, false, 3)] {
+            let mut backoff = RereadBackoff::default();
+            assert_eq!(backoff.handle_count(Millis(0), 3, true), Some(3));
+            assert_eq!(backoff.handle_count(Millis(1), 3, true), None);
+            assert_eq!(backoff.handle_count(Millis(2), missed, may_wait), Some(sought));
+            assert_eq!(backoff.handle_count(Millis(3), 0, true), None);
+        }
+    }
 }

@@ -7,7 +7,7 @@ use twox_hash::XxHash3_128;
 
 use super::catalog::PolledLayout;
 use super::key::{PolledRowIds, texts};
-use crate::config::{PollPlan, TableSelection};
+use crate::config::{PollPlan, Risk, TableSelection};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
@@ -17,7 +17,7 @@ use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
 use crate::ingest::postgres::envelope::{
     Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload, Rendered,
 };
-use crate::ingest::postgres::errors::{protocol, unroutable};
+use crate::ingest::postgres::errors::{invalid_text_error, protocol, unroutable};
 use crate::ingest::postgres::naming;
 use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
@@ -63,6 +63,7 @@ pub(super) struct PolledRowEncoder {
     has_values: bool,
     read_at: TxHead,
     has_warned: bool,
+    accepts_invalid_text: bool,
 }
 
 impl PolledRowEncoder {
@@ -111,6 +112,7 @@ impl PolledRowEncoder {
             has_values: false,
             read_at: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us: 0 },
             has_warned: false,
+            accepts_invalid_text: plan.accepted_risks.has(Risk::InvalidText),
         })
     }
 
@@ -136,6 +138,14 @@ impl PolledRowEncoder {
             Some(_) => self.build_key_tuple(key)?,
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
+        if !row.is_ascii()
+            && !self.accepts_invalid_text
+            && let Some(column) = self.envelope.column_with_invalid_text(&row, false)
+        {
+            let error = invalid_text_error(&describe(&self.relation, key), &column.name, true);
+            self.tuple.clear();
+            return Err(error);
+        }
         let envelope = &mut self.envelope;
         let ids = self.ids;
         let is_ambiguous = self.is_ambiguous;

@@ -2,8 +2,8 @@
 
 use wide::i8x16;
 
-/// Appends `text` as a JSON string. A sequence that is not UTF-8 (possible only where the
-/// database's encoding is `SQL_ASCII`) becomes U+FFFD, so the result is always valid JSON.
+/// Appends `text` as a JSON string. A sequence that is not UTF-8 becomes U+FFFD, so the result is
+/// always valid JSON.
 #[inline]
 pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
     out.reserve(text.len().saturating_add(2));

@@ -607,7 +607,8 @@ impl RoutedFeed {
                 "not every batch was finished: the next start repeats messages, under their ids";
             delivery.log(ctx, true, text.to_owned());
         }
-        delivery.state.clean_stop = delivery.producer.is_empty();
+        delivery.state.clean_stop =
+            delivery.producer.is_empty() && !self.runner.source.may_repeat();
         let generation = delivery.request_immediate_save(ctx);
         self.enter_stage(RoutedStage::Closing { generation, until });
     }

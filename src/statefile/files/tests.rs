@@ -9,7 +9,7 @@ use super::super::format::{BLOCK, Fault, HEADER_LEN, LATEST_VERSION, decode};
 use super::super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::super::routed::DeliveryCounters;
 use super::super::samples::{any_state, full_state};
-use super::super::snapshots::{Cursor, MAX_REREADS, TableSnapshot};
+use super::super::snapshots::{Cursor, MAX_REREADS, Reading, TableSnapshot};
 use super::*;
 use crate::batch::TopicName;
 
@@ -168,7 +168,7 @@ fn file_with_snapshots() -> StateFile {
         is_requested: true,
         condition: Some("total > 5".into()),
         key: vec!["id".into()],
-        order: "20 ".into(),
+        reading: Reading { order: "20 ".into(), ..Reading::default() },
         cursor: Cursor { after: key(b"47"), is_at_end: false, rereads: vec![key(b"9")], rows: 46 },
     };
     let cursor = Cursor { is_at_end: true, ..Cursor::default() };

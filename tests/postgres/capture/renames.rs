@@ -186,16 +186,30 @@ fn the_last_rows_of_a_table_that_is_gone_arrive() {
 }
 
 #[test]
-fn another_publication_is_warned_of_where_rows_may_come_again() {
+fn another_publication_is_refused_while_rows_may_come_again() {
     let mut stage =
         Stage::new(&format!("{ORDERS}; create publication other for table orders"), BOUND);
+    let other = format!("publication = \"other\"\n{BOUND}");
     stage.streaming().kill();
-    for (publication, is_told) in [("other", true), (SLOT, false)] {
-        stage.source = format!("publication = {publication:?}\n{BOUND}");
-        let daemon = stage.streaming();
-        assert_eq!(daemon.lines().iter().any(|line| line.contains("publication_changed")), is_told);
+    stage.source.clone_from(&other);
+    // The orderly stop of a refused source must not end the doubt.
+    for _ in 0..2 {
+        let mut daemon = stage.start();
+        stage.reason(&mut daemon, "publication_changed");
         daemon.stop();
     }
+    stage.source = BOUND.to_owned();
+    let mut daemon = stage.streaming();
+    insert(&stage.pg, 1..=2);
+    stage.wait_confirmed(&mut daemon);
+    daemon.stop();
+    stage.source = other;
+    stage.streaming().kill();
+    stage.source =
+        format!("publication = {SLOT:?}\naccept_risks = ['publication_changed']\n{BOUND}");
+    let daemon = stage.streaming();
+    assert!(daemon.lines().iter().any(|line| line.contains("publication_changed")));
+    daemon.stop();
 }
 
 #[test]

@@ -89,6 +89,17 @@ fn text_that_is_not_utf8_stops_the_capture_until_its_risk_is_accepted() {
 }
 
 #[test]
+fn invalid_text_in_a_utf8_database_stops_the_capture_too() {
+    let stage = Stage::new(ORDERS, BOUND);
+    let mut daemon = stage.streaming();
+    stage.pg.sql("create cast (bytea as text) without function");
+    stage.pg.sql("insert into orders values (1, 'plain'), (2, '\\x636166e9'::bytea::text)");
+    stage.reason(&mut daemon, "invalid_text");
+    daemon.stop();
+    assert_eq!(row_ids(&stage.got("orders")), [1]);
+}
+
+#[test]
 fn a_database_of_another_encoding_is_read_as_unicode() {
     let mut stage = Stage::new(ORDERS, BOUND);
     stage.pg.sql(

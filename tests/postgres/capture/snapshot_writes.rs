@@ -160,6 +160,30 @@ fn a_request_survives_a_kill_and_continues_at_its_cursor() {
 }
 
 #[test]
+fn an_ordered_snapshot_keeps_its_order_and_its_ids_across_kills() {
+    let stage = stage(9_000, "case when n % 3 > 0 then (n * 7919 % 500)::text end", "");
+    let mut daemon = stage.streaming();
+    let order_by = |column: &str| {
+        let arguments = ["snapshot", "--source", "shop", "--table", "t", "--order-by", column];
+        let (code, out, err) = command(&stage, &arguments);
+        assert_eq!(code, 0, "{out}{err}");
+    };
+    order_by("bdoy");
+    await_log(&mut daemon, "snapshot_order");
+    order_by("body");
+    for rows in [1, 6_500] {
+        stage.wait_for(&mut daemon, "rows", rows);
+        daemon.kill();
+        daemon = stage.streaming();
+    }
+    let mut got = assert_replays(&stage, &mut daemon);
+    let mut seen = BTreeSet::new();
+    got.retain(|message| seen.insert(message.id));
+    let expected = stage.pg.value("select jsonb_agg(id order by body, id) from t");
+    assert_eq!(selected(&got), serde_json::from_str::<Vec<i64>>(&expected).expect("ids"));
+}
+
+#[test]
 fn changes_in_the_window_replace_rows_and_those_without_their_toast_value_are_read_again() {
     for keys in ["streaming = \"on\"", "decoder = \"test_decoding\""] {
         let stage = stage(6, "repeat(n::text, 3000)", keys);

@@ -217,8 +217,6 @@ pub struct SetupDone {
     pub wal_end: Lsn,
     /// Database.
     pub database: String,
-    /// Whether the database's encoding is `SQL_ASCII`, so that its text may have any bytes.
-    pub is_sql_ascii: bool,
     /// Server version, `150004` for 15.4.
     pub version: u32,
     /// The silence after which the server closes a connection; `None` for never.

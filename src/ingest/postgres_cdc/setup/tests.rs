@@ -298,8 +298,8 @@ fn lines_in_another_encoding_are_refused_and_converted_values_are_not() {
 fn a_database_without_an_encoding_is_asked_for_its_bytes_as_they_are() {
     let sets = |fake: &Fake| fake.asked.iter().any(|ask| ask.sql.starts_with("SET "));
     let mut fake = Fake::set_up().with_server("encoding", "SQL_ASCII");
-    let done = ready(fake.run(saved("0/4000")));
-    assert!(sets(&fake) && done.is_sql_ascii);
+    ready(fake.run(saved("0/4000")));
+    assert!(sets(&fake));
     let mut fake = Fake::set_up();
     ready(fake.run(saved("0/4000")));
     assert!(!sets(&fake));

@@ -29,6 +29,8 @@ pub(crate) struct SnapshotLayout {
     pub columns: Vec<LayoutColumn>,
     /// In index order. For a table without a key, the system columns that locate a row.
     pub key: Vec<KeyColumn>,
+    /// The column that orders the rows before the key does.
+    pub order_by: Option<KeyColumn>,
     /// Set for a table without a key: identifies its files, in whose order it is read.
     pub files: Option<String>,
     /// LOCK TABLE needs a privilege on the whole table.
@@ -132,7 +134,9 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
          pg_catalog.row_security_active(c.oid) AS has_policy, {DEFERRABLE_KEY}, \
          a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
          a.atttypmod AS modifier, COALESCE(t.base_oid, a.atttypid) AS base_oid, \
-         t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema \
+         t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema, \
+         NULLIF(a.attcollation, 0)::pg_catalog.regcollation AS own_collation, \
+         COALESCE(({ORDER_SCHEMA}), 'pg_catalog') AS order_schema \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          LEFT JOIN p ON true LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
          AND a.attnum > 0 AND NOT a.attisdropped \
@@ -176,6 +180,41 @@ const KEY_PLACE: &str = "SELECT place, COALESCE((SELECT s.nspname FROM pg_catalo
     AS operator_schema, NULLIF(i.indcollation[place], 0)::pg_catalog.regcollation \
     AS key_collation FROM pg_catalog.generate_series(0, i.indnkeyatts - 1) place \
     WHERE i.indkey[place] = a.attnum LIMIT 1";
+
+/// The schema of the class by which ORDER BY sorts column `a`, if its base type `t` has its own.
+const ORDER_SCHEMA: &str = "SELECT s.nspname FROM pg_catalog.pg_opclass o \
+    JOIN pg_catalog.pg_namespace s ON s.oid = o.opcnamespace \
+    JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod WHERE m.amname = 'btree' \
+    AND o.opcdefault AND o.opcintype = t.base_oid LIMIT 1";
+
+/// As [`validate`], for a snapshot that may have an order column.
+pub(crate) fn validate_ordered(
+    table: &TableName,
+    filter: &ColumnFilter,
+    order_by: Option<&str>,
+    answer: &[Rows],
+) -> Result<SnapshotLayout, Finding> {
+    let layout = validate(table, filter, answer)?;
+    let Some(name) = order_by else { return Ok(layout) };
+    let is_read = layout.columns.iter().any(|column| column.is_read && column.name == name);
+    let Some(row) = records(WHAT, answer).find(|row| is_read && row.value("column") == Some(name))
+    else {
+        return Err(Finding::refusal(
+            "snapshot_order",
+            format!("{table} has no column {name:?} that the capture sends"),
+            "a column for --order-by, spelled as Postgres stores its name",
+            "request the snapshot again with another column, or without --order-by",
+        ));
+    };
+    let column = KeyColumn {
+        name: name.to_owned(),
+        type_oid: row.parsed("type_oid")?,
+        base_oid: row.parsed("base_oid")?,
+        collation: row.value("own_collation").map(str::to_owned),
+        operator_schema: row.text("order_schema")?,
+    };
+    Ok(SnapshotLayout { order_by: Some(column), ..layout })
+}
 
 /// The layout in the answer to [`describe_sql`], or why the table cannot be read.
 pub(crate) fn validate(
@@ -239,6 +278,7 @@ pub(crate) fn validate(
         filter: first.value("filter").map(str::to_owned),
         columns,
         key,
+        order_by: None,
         files,
         may_lock: first.flag("may_lock")?,
     })
@@ -338,7 +378,13 @@ impl SnapshotLayout {
         let column = |it: &KeyColumn| {
             format!("{} {}", it.type_oid, it.collation.as_deref().unwrap_or_default())
         };
-        self.key.iter().map(column).chain(self.files.clone()).collect::<Vec<_>>().join(",")
+        let columns = self.sort_columns();
+        columns.iter().map(column).chain(self.files.clone()).collect::<Vec<_>>().join(",")
+    }
+
+    /// The columns in whose order the table is read. A cursor has a value for each.
+    pub fn sort_columns(&self) -> Vec<KeyColumn> {
+        self.order_by.iter().chain(&self.key).cloned().collect()
     }
 
     /// The columns by which a change is matched to a row: the key, or else all that are read.

@@ -12,7 +12,9 @@ use hashbrown::{HashMap, HashSet};
 use super::catalog::SnapshotLayout;
 use crate::config::{TableName, row_condition};
 use crate::ingest::source::BatchId;
-use crate::statefile::snapshots::{Cursor, MAX_REREADS, MAX_SNAPSHOTS, Snapshots, TableSnapshot};
+use crate::statefile::snapshots::{
+    Cursor, MAX_REREADS, MAX_SNAPSHOTS, Reading, Snapshots, TableSnapshot,
+};
 use crate::status::problem::Problem;
 use crate::status::snapshots::{SnapshotRequest, SnapshotStage, SnapshotStatus};
 use crate::time::Millis;
@@ -105,19 +107,30 @@ impl Entry {
         let saved = &mut self.saved;
         let key = layout.key_names();
         let order = layout.order();
-        let is_same = (saved.oid, &saved.key, &saved.order) == (layout.oid, &key, &order);
+        let is_same = (saved.oid, &saved.key, &saved.reading.order) == (layout.oid, &key, &order);
         let starts_over = !is_same && !saved.key.is_empty();
         saved.oid = layout.oid;
         saved.key = key;
-        saved.order = order;
+        saved.reading.order = order;
         if starts_over {
             self.start_over();
         }
         starts_over
     }
 
-    /// Reading more rows than needed is always safe, so this takes effect without an ack.
+    /// Whether an UPDATE that lacks a TOAST value may have moved the row with this key behind the
+    /// cursor, by a new value in the order column. Changes do not tell the old value.
+    pub fn may_pass_over(&self, key: &[u8]) -> bool {
+        self.saved.reading.order_by.is_some()
+            && !self.cursor.is_at_end
+            && !key.is_empty()
+            && !self.cursor.rereads.iter().any(|known| known == key)
+    }
+
+    /// Reading more rows than needed is always safe, so this takes effect without an ack. The rows
+    /// get new ids, because consumers may need them again and must not drop them.
     fn start_over(&mut self) {
+        self.saved.reading.id_seed = 0;
         self.saved.cursor = Cursor::default();
         self.samples = None;
         self.rewind();
@@ -219,6 +232,8 @@ pub struct Queue {
     is_initial: bool,
     /// The captured tables were listed since the start.
     is_listed: bool,
+    /// A snapshot with an order column was queued since the start.
+    pub has_had_order_by: bool,
     next_id: u64,
 }
 
@@ -251,6 +266,7 @@ impl Queue {
     }
 
     fn push(&mut self, table: TableSnapshot) {
+        self.has_had_order_by |= table.reading.order_by.is_some();
         self.next_id += 1;
         self.entries.push(Entry::new(self.next_id, table));
     }
@@ -279,7 +295,7 @@ impl Queue {
 
     /// Queues an operator's request, which replaces an earlier snapshot of the table.
     pub fn request(&mut self, request: SnapshotRequest) -> Result<(), String> {
-        let SnapshotRequest { table, condition, .. } = request;
+        let SnapshotRequest { table, condition, order_by, .. } = request;
         let condition = condition.as_deref().map(row_condition).transpose()?;
         let is_other = |entry: &Entry| !table.is(&entry.saved.schema, &entry.saved.name);
         let earlier = self.all().find(|entry| !is_other(entry)).map(|entry| &entry.saved);
@@ -299,7 +315,8 @@ impl Queue {
         self.done.retain(is_other);
         let TableName { schema, name } = table;
         let requested = TableSnapshot { is_requested: true, ..TableSnapshot::default() };
-        self.push(TableSnapshot { schema, name, oid, condition, ..requested });
+        let reading = Reading { order_by, ..Reading::default() };
+        self.push(TableSnapshot { schema, name, oid, condition, reading, ..requested });
         Ok(())
     }
 

@@ -70,11 +70,12 @@ fn table_name(layout: &SnapshotLayout) -> String {
 /// A role with column grants can take it only with a query, which takes the snapshot before it. So
 /// the result tells whether the snapshot `is_current`: no DDL has come in between.
 ///
-/// Without a condition, sorting is disabled: stale statistics could make each chunk sort the table.
-/// A table without a key is read in the order of its file, which an index would not keep.
+/// Without a condition or an order column, sorting is disabled: stale statistics could make each
+/// chunk sort the table. A table that is read in the order of its file must not use an index.
 pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> String {
     let table = table_name(layout);
-    let has_key = layout.files.is_none();
+    let may_sort = has_condition || layout.order_by.is_some();
+    let may_use_index = layout.files.is_none() || layout.order_by.is_some();
     let (lock, is_current) = match layout.may_lock {
         true => (format!("LOCK TABLE {table} IN ACCESS SHARE MODE"), "true".to_owned()),
         false => (format!("SELECT FROM {table} LIMIT 0"), is_current(layout)),
@@ -86,8 +87,8 @@ pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> St
     format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {lock}; {partitions}\
          {describe}; SELECT {SNAPSHOT}, {SERVER}, {is_current} AS is_current, \
-         pg_catalog.set_config('enable_sort', '{has_condition}', true), \
-         pg_catalog.set_config('enable_indexscan', '{has_key}', true), \
+         pg_catalog.set_config('enable_sort', '{may_sort}', true), \
+         pg_catalog.set_config('enable_indexscan', '{may_use_index}', true), \
          pg_catalog.set_config('synchronize_seqscans', 'off', true)"
     )
 }
@@ -117,60 +118,84 @@ pub fn watermark() -> String {
     )
 }
 
-/// The rows of a chunk. A key is the values of its columns as a DataRow has them.
+/// The rows of a chunk. A key or a cursor is the values of its columns as a DataRow has them.
 #[derive(Clone, Copy)]
 pub enum Range<'a> {
-    /// At most this many rows after the key, or from the start.
+    /// At most this many rows after the cursor, or from the start.
     After(Option<&'a [u8]>, u64),
     Keys(&'a [Vec<u8>]),
 }
 
-/// The messages that read a chunk. Its columns are the key's, followed by the others.
+/// The type and the value of each parameter of a statement.
+type Parameters<'a> = Vec<(u32, Option<&'a [u8]>)>;
+
+/// The messages that read a chunk. Its columns are those of a cursor, followed by all that are not
+/// in the key.
 pub fn chunk(layout: &SnapshotLayout, condition: Option<&str>, range: Range<'_>) -> Vec<u8> {
-    let (sql, keys) = select(layout, condition, range);
-    let values: Vec<Option<&[u8]>> = keys.into_iter().flat_map(Values::new).collect();
+    let (sql, parameters) = select(layout, condition, range);
+    let (types, values): (Vec<u32>, Vec<Option<&[u8]>>) = parameters.into_iter().unzip();
     // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
     let bind = query::bind_bytes(PORTAL, "", &values).expect("the keys fit a Bind");
     let describe = query::describe_portal(PORTAL);
     let execute = query::execute(PORTAL);
-    // The server would infer `record` for a composite type and `oid` for `regclass`, and neither
-    // accepts the text of such a key.
-    let types = layout.key.iter().map(|column| column.base_oid).cycle().take(values.len());
-    let parse = query::parse_typed("", &sql, &types.collect::<Vec<_>>());
+    let parse = query::parse_typed("", &sql, &types);
     [parse, bind, describe, execute, query::sync().to_vec()].concat()
 }
 
-/// The statement, and the keys whose values are its parameters.
+/// The statement that reads a chunk, and its parameters.
 pub(super) fn select<'a>(
     layout: &SnapshotLayout,
     condition: Option<&str>,
     range: Range<'a>,
-) -> (String, Vec<&'a [u8]>) {
+) -> (String, Parameters<'a>) {
+    let key = &layout.key;
+    let rows = |bound: Option<&str>| select_where(layout, bound, condition);
+    let (cursor, limit) = match range {
+        Range::After(cursor, limit) => (cursor, limit),
+        Range::Keys(keys) => {
+            let one = |number: usize| equal(key, number * key.len());
+            let any = (0..keys.len()).map(one).collect::<Vec<_>>().join(" OR ");
+            return (rows(Some(&any)), keys.iter().flat_map(|it| parameters(key, it)).collect());
+        }
+    };
+    let sorted = layout.sort_columns();
+    // The server does not know that it scans one file in the order of `ctid`, and would sort it.
+    let is_in_order = layout.files.is_some() && !layout.is_partitioned && layout.order_by.is_none();
+    let order = if is_in_order { String::new() } else { format!(" ORDER BY {}", ordered(&sorted)) };
+    let page = |bound: Option<&str>| format!("{}{order} LIMIT {limit}", rows(bound));
+    let Some(cursor) = cursor else { return (page(None), Vec::new()) };
+    let Some(column) = &layout.order_by else {
+        return (page(Some(&after(key))), parameters(key, cursor));
+    };
+    // IS NULL would also hold for a composite value whose fields are all NULL.
+    let is_null = format!("{} IS NOT DISTINCT FROM NULL", quote_identifier(&column.name));
+    if let Some(last_key) = cursor.strip_prefix(&(-1_i32).to_be_bytes()) {
+        let bound = format!("{is_null} AND {}", after(key));
+        return (page(Some(&bound)), parameters(key, last_key));
+    }
+    // NULL sorts last, but fails every comparison, and an OR could not use an index. The session
+    // has no parallel workers, so the server runs the two parts in turn.
+    let with_value = page(Some(&after(&sorted)));
+    let with_null = page(Some(&is_null));
+    (format!("({with_value}) UNION ALL ({with_null}) LIMIT {limit}"), parameters(&sorted, cursor))
+}
+
+/// Selects the published rows that lie within `bound` and meet the operator's `condition`.
+fn select_where(layout: &SnapshotLayout, bound: Option<&str>, condition: Option<&str>) -> String {
     let key = &layout.key;
     let others = layout.columns.iter().filter(|it| it.is_read).map(|column| &column.name);
     let others = others.filter(|name| key.iter().all(|column| column.name != **name));
-    let names = key.iter().map(|column| &column.name).chain(others);
-    let columns: Vec<String> = names.map(|name| quote_identifier(name)).collect();
-    // The server does not know that it scans one file in the order of `ctid`, and would sort it.
-    let is_in_order = layout.files.is_some() && !layout.is_partitioned;
-    let order = if is_in_order { String::new() } else { format!(" ORDER BY {}", ordered(key)) };
-    let (bound, keys, tail) = match range {
-        Range::After(cursor, limit) => (
-            cursor.map(|_| after(key)),
-            cursor.into_iter().collect(),
-            format!("{order} LIMIT {limit}"),
-        ),
-        Range::Keys(keys) => {
-            let one = |number: usize| equal(key, number * key.len());
-            let any: Vec<String> = (0..keys.len()).map(one).collect();
-            (Some(any.join(" OR ")), keys.iter().map(Vec::as_slice).collect(), String::new())
-        }
-    };
-    let conditions = [Some("true"), bound.as_deref(), layout.filter.as_deref(), condition];
+    let names = layout.order_by.iter().chain(key).map(|column| &column.name).chain(others);
+    let columns = names.map(|name| quote_identifier(name)).collect::<Vec<_>>().join(", ");
+    let conditions = [Some("true"), bound, layout.filter.as_deref(), condition];
     let conditions = conditions.into_iter().flatten().collect::<Vec<_>>().join(") AND (");
-    let columns = columns.join(", ");
-    let table = table_name(layout);
-    (format!("SELECT {columns} FROM {table} WHERE ({conditions}){tail}"), keys)
+    format!("SELECT {columns} FROM {} WHERE ({conditions})", table_name(layout))
+}
+
+/// Gives each of the values the type of its column. The server would infer `record` for a composite
+/// type and `oid` for `regclass`, and neither accepts the text of such a value.
+fn parameters<'a>(columns: &[KeyColumn], values: &'a [u8]) -> Parameters<'a> {
+    columns.iter().map(|column| column.base_oid).zip(Values::new(values)).collect()
 }
 
 fn collated(column: &KeyColumn) -> String {

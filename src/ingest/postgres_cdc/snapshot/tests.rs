@@ -54,6 +54,7 @@ fn layout(key: &[(&str, &str)]) -> SnapshotLayout {
         is_partitioned: false,
         identity: b'd',
         filter: None,
+        order_by: None,
         files: None,
         may_lock: true,
         columns: ["v"].into_iter().chain(key.iter().map(|it| it.0)).map(column).collect(),
@@ -74,6 +75,7 @@ fn request(queue: &mut Queue, name: &str, condition: Option<&str>) -> Result<(),
     queue.request(SnapshotRequest {
         table: table(name),
         condition: condition.map(Into::into),
+        order_by: None,
         truncates: false,
     })
 }
@@ -165,8 +167,14 @@ fn another_key_a_gap_and_too_many_moved_rows_start_a_snapshot_over() {
             queue.sealed(batch);
         }
         queue.acked(1);
+        queue.get(id).unwrap().saved.reading.id_seed = 5;
+        queue.rewind();
+        assert_eq!(queue.checkpoint().tables[0].reading.id_seed, 5, "a repeat keeps its id");
+        queue.get(id).unwrap().advance().after = key(2);
+        queue.sealed(1);
         cause(&mut queue, id);
         queue.acked(2);
+        assert_eq!(queue.checkpoint().tables[0].reading.id_seed, 0);
         assert_eq!(queue.checkpoint().tables[0].cursor, Default::default());
     }
 }
@@ -215,4 +223,31 @@ fn key_columns_with_operators_in_two_schemas_are_compared_one_by_one() {
         ORDER BY "a""", "b" LIMIT 9"#;
     let expected = expected.split_whitespace().collect::<Vec<_>>().join(" ");
     assert_eq!(text, expected.replace('~', r#"OPERATOR("pg_catalog"."#));
+}
+
+#[test]
+fn an_ordered_chunk_continues_after_a_value_and_among_the_nulls() {
+    let mut layout = layout(&[("at", "pg_catalog"), ("id", "pg_catalog")]);
+    layout.order_by = Some(layout.key.remove(0));
+    let cursor = [key(5), key(7)].concat();
+    let (text, parameters) = sql::select(&layout, None, Range::After(Some(&cursor), 9));
+    assert!(text.starts_with(r#"(SELECT "at", "id", "v", "at" FROM"#), "{text}");
+    assert!(text.contains(r#"($1, $2)) ORDER BY "at", "id" LIMIT 9) UNION ALL"#), "{text}");
+    assert_eq!(parameters, [(25, Some(&b"5"[..])), (25, Some(&b"7"[..]))]);
+    let cursor = [vec![255; 4], key(7)].concat();
+    let (text, parameters) = sql::select(&layout, None, Range::After(Some(&cursor), 9));
+    assert!(text.contains(r#"FROM NULL AND ("id")"#) && !text.contains("UNION"), "{text}");
+    assert_eq!(parameters, [(25, Some(&b"7"[..]))]);
+}
+
+#[test]
+fn only_an_ordered_snapshot_can_pass_over_a_row_that_keeps_its_key() {
+    let (mut queue, id) = begun();
+    assert!(!queue.get(id).unwrap().may_pass_over(&key(1)));
+    queue.get(id).unwrap().saved.reading.order_by = Some("at".into());
+    queue.reread(id, &key(2));
+    let entry = queue.get(id).unwrap();
+    assert!(entry.may_pass_over(&key(1)) && !entry.may_pass_over(&key(2)));
+    entry.advance().is_at_end = true;
+    assert!(!entry.may_pass_over(&key(1)));
 }

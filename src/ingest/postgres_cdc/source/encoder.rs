@@ -7,7 +7,6 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use twox_hash::XxHash32;
 
-use super::errors::invalid_text_error;
 use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage, keeps_routing_columns};
 use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
@@ -25,7 +24,7 @@ use crate::ingest::postgres::envelope::{
     DebeziumEventWriter, Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload,
     Rendered,
 };
-use crate::ingest::postgres::errors::unroutable;
+use crate::ingest::postgres::errors::{invalid_text_error, unroutable};
 use crate::ingest::postgres::naming;
 use crate::ingest::postgres::relation::{Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
@@ -69,8 +68,6 @@ pub(super) struct RowEncoder {
     routes_deletes_by_old_row: bool,
     pub truncates_every_partition: bool,
     accepts_invalid_text: bool,
-    /// Whether each row is searched for text that is not UTF-8, which then stops the source.
-    checks_text: bool,
     /// Whether a route was computed since the routing columns were last copied into the checkpoint.
     pub has_new_routes: bool,
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
@@ -159,7 +156,6 @@ impl RowEncoder {
             routes_deletes_by_old_row: false,
             truncates_every_partition: false,
             accepts_invalid_text: false,
-            checks_text: false,
             has_new_routes: false,
             unsaved_new_tables: Vec::new(),
             sent_rows: Vec::new(),
@@ -178,21 +174,17 @@ impl RowEncoder {
         self.accepts_invalid_text = plan.accepted_risks.has(Risk::InvalidText);
     }
 
-    /// Only a database in `SQL_ASCII` stores text unchecked, so only its rows need a check.
-    pub fn use_database_encoding(&mut self, is_sql_ascii: bool) {
-        self.checks_text = is_sql_ascii && !self.accepts_invalid_text;
-        self.current_route = None;
-    }
-
+    /// Even a UTF8 database can hold invalid text, because Postgres checks only what clients send.
+    #[inline(always)]
     fn refuse_invalid_text(&self, row: &Row<'_, '_>) -> Result<(), SourceError> {
-        if !self.checks_text {
+        if row.is_ascii() || self.accepts_invalid_text {
             return Ok(());
         }
         let RowRenderer { envelope, row_headers, .. } = &self.renderer;
-        match envelope.column_with_invalid_text(row, row_headers.is_some()) {
-            Some(column) => Err(invalid_text_error(row, &column.name)),
-            None => Ok(()),
-        }
+        let Some(column) = envelope.column_with_invalid_text(row, row_headers.is_some()) else {
+            return Ok(());
+        };
+        Err(invalid_text_error(&describe_row(row), &column.name, row.is_from_table_snapshot()))
     }
 
     /// Whether a message or its partition depends on which columns are the row's key.
@@ -223,8 +215,8 @@ impl RowEncoder {
             .with_iggy_connector_format(Some(IggyConnectorFormat::Captured));
     }
 
-    pub fn set_id_generator(&mut self, ids: RowIds) {
-        self.renderer.id_generator = ids;
+    pub fn ids(&mut self) -> &mut RowIds {
+        &mut self.renderer.id_generator
     }
 
     pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
@@ -292,7 +284,6 @@ impl RowEncoder {
         let follows_old_row = row.op == Op::Delete && self.routes_deletes_by_old_row;
         if follows_old_row || self.current_route_of(row).is_none() {
             if self.column_selector.is_some()
-                || self.checks_text
                 || self.renderer.row_headers.is_some()
                 || follows_old_row
             {
@@ -303,6 +294,7 @@ impl RowEncoder {
             }
             self.set_current_route(batch, row)?;
         }
+        self.refuse_invalid_text(row)?;
         let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
         self.appender.append(batch, route, row, message, oversized_bytes)
@@ -716,7 +708,8 @@ impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
 
     /// The key by which `exactly_once` recognizes a message that it has already sent. It includes
     /// the commit time, because a server that was restored from a copy of its disk writes different
-    /// commits at the same LSNs.
+    /// commits at the same LSNs. A replay may leave out or reorder the rows of a snapshot, so their
+    /// keys are valid for one reading only.
     #[inline(always)]
     pub fn dedup_key_with_flag(&mut self, flag: u64) -> MessagePosition {
         let (id, time_us) = self.id_and_origin_time(flag);

@@ -1,12 +1,8 @@
 //! Maps the errors of Postgres and of its replication stream to the feed's policy: retry, or stop.
 
-use super::encoder::describe_row;
-use crate::config::Risk;
 use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::Finding;
-use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres::relation::RelationError;
-use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
 use crate::ingest::postgres_cdc::setup::{Poison, of_encoding_error, of_lasting_error};
@@ -20,25 +16,6 @@ use crate::status::reason::{self, Reason};
 fn unreadable_transaction_error(finding: &Finding) -> SourceError {
     let reason = Reason { code: finding.code, ..reason::CAPTURE_REFUSED };
     SourceError::of(SourceError::BadMessage, finding.problem(reason))
-}
-
-/// The error for a row whose `column` has text that is not UTF-8. A change in the WAL keeps its
-/// bytes, so correcting the table helps only a snapshot.
-#[cold]
-pub(super) fn invalid_text_error(row: &Row<'_, '_>, column: &str) -> SourceError {
-    let found = format!(
-        "column {column:?} of {} has bytes that are not in the encoding UTF-8, and would arrive as \
-         U+FFFD",
-        describe_row(row)
-    );
-    let mut fix = Fix::default();
-    if row.is_from_table_snapshot() {
-        fix = Fix::sql("convert the column's values to UTF-8");
-    }
-    let fix = fix
-        .or(Fix::setting("add the column to `exclude_columns` in [sources.<source>]"))
-        .or(Fix::setting(Risk::InvalidText.acceptance()));
-    unreadable_transaction_error(&Finding::refusal(Risk::InvalidText.code(), found, "", fix))
 }
 
 /// Classifies the errors of the replication stream. An error that keeps recurring at the same

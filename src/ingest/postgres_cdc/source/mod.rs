@@ -364,8 +364,7 @@ impl PostgresCdc {
             slot.discard_unacked_batches(cx, progress);
             system_id += 1;
         }
-        encoder.set_id_generator(RowIds::new(system_id, done.timelines.clone()));
-        encoder.use_database_encoding(done.is_sql_ascii);
+        *encoder.ids() = RowIds::new(system_id, done.timelines.clone());
         self.last_setup_result = Some(done);
         self.phase = CapturePhase::Saving;
         match must_save {
@@ -757,6 +756,9 @@ impl Source for PostgresCdc {
         capture.cancel_abandon(cx, "the source begins again from its saved position");
         capture.encoder.appender.last_appended_row = None;
         capture.snapshots.rewind(cx);
+        if capture.wal_progress.unacked_batch_count() > 0 {
+            capture.saved_slot_state.expect_repeats();
+        }
         capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
         if let Some(setup) = &self.last_setup_result {
             let acked = capture.saved_slot_state.acked_position();
@@ -795,6 +797,10 @@ impl Source for PostgresCdc {
     fn snapshot(&mut self, cx: &mut SourceCtx<'_>, request: SnapshotRequest) -> Result<(), String> {
         let CaptureStream { saved_slot_state: slot, snapshots, .. } = &mut self.capture_stream;
         slot.copies.request(cx, request, snapshots)
+    }
+
+    fn may_repeat(&self) -> bool {
+        self.capture_stream.saved_slot_state.may_repeat()
     }
 
     fn lag_as_of(&self) -> Option<Millis> {

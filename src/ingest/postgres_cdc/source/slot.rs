@@ -10,7 +10,7 @@ use hashbrown::HashSet;
 use super::copies::TableCopies;
 use super::progress::WalProgress;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{CaptureSettings, Decoder, TableName};
+use crate::config::{CaptureSettings, Decoder, Risk, TableName};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
@@ -36,6 +36,9 @@ use crate::status::Status;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;
 use crate::status::reason::{self, Reason};
+
+/// Stands for the end of the WAL until a set-up has read it.
+const UNKNOWN_END: Lsn = Lsn(u64::MAX);
 
 /// The capture's saved state for its replication slot. It is updated as batches are acked, and
 /// copied into each checkpoint.
@@ -66,6 +69,8 @@ pub(super) struct SavedReplicationSlot {
     /// Set while the server delays the replication stream until a standby has received the WAL. The
     /// finding names that standby.
     pub awaited_standby: Option<Finding>,
+    /// Rows up to this LSN may have been sent before a crash, or in batches that were discarded.
+    sent_until: Lsn,
     /// The end LSN in the latest checkpoint, which may not be on disk yet.
     checkpoint_lsn: Lsn,
     /// The end LSN in the checkpoint that is on disk.
@@ -91,6 +96,7 @@ impl SavedReplicationSlot {
             ..CaptureState::default()
         });
         let durable = Lsn(entry.end_lsn);
+        let sent_until = if has_position && !entry.clean_stop { UNKNOWN_END } else { Lsn::INVALID };
         let membership = PublicationMembers::take(&mut entry.tables);
         let roster = SchemaRoster::take(&mut entry.tables);
         let copies = TableCopies::take(plan.clone(), &mut entry.tables);
@@ -110,6 +116,7 @@ impl SavedReplicationSlot {
             forgotten_position: None,
             is_from_iggy_connector: false,
             awaited_standby: None,
+            sent_until,
             checkpoint_lsn: durable,
             durable_lsn: durable,
         }
@@ -253,7 +260,9 @@ impl SavedReplicationSlot {
     ) -> Result<bool, SourceError> {
         let is_new_epoch = self.has_position && !self.continues_without_break(done, from);
         let is_reset = is_new_epoch || !self.has_position;
+        self.sent_until = self.sent_until.min(done.wal_end);
         if !is_reset {
+            self.check_publication(cx)?;
             self.discard_beyond_timeline_fork(cx, progress, done)?;
         }
         if let Some(gap) = &done.gap {
@@ -275,7 +284,6 @@ impl SavedReplicationSlot {
             self.set_acked_position(Position::at(done.start_at));
             self.discard_unacked_batches(cx, progress);
         }
-        self.warn_of_changed_message_ids(cx);
         let entry = &mut self.capture_state;
         let decoder = self.plan.decoder.as_str();
         // Forget the position inside a transaction if the configuration has changed, because other
@@ -588,22 +596,41 @@ impl SavedReplicationSlot {
         Ok(())
     }
 
-    /// Warns that repeated rows may get new message ids after a change of the publication. An id
-    /// contains the row's ordinal in its transaction, and another publication may send other rows
-    /// of that transaction.
-    fn warn_of_changed_message_ids(&self, cx: &mut SourceCtx<'_>) {
+    /// Whether rows beyond the acked position may have been sent without being in flight now.
+    pub fn may_repeat(&self) -> bool {
+        Lsn(self.capture_state.end_lsn) < self.sent_until
+    }
+
+    /// Records that batches are forgotten although some of their rows may have been sent.
+    pub fn expect_repeats(&mut self) {
+        self.sent_until = UNKNOWN_END;
+    }
+
+    /// Refuses another publication while rows may be sent again. An id contains the row's ordinal
+    /// among those that the publication sends of its transaction, so the ids could shift.
+    fn check_publication(&self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let was = &self.capture_state.publication;
         let now = &self.plan.publication;
-        let repeats = !self.capture_state.clean_stop || self.capture_state.unfinished.is_some();
-        if repeats && was != now && !self.uses_test_decoding() {
-            cx.warn(format!(
-                "publication_changed: rows after {} may have been sent through publication \
-                 {was:?}, and {now:?} can give them other message ids; consumers must not \
-                 deduplicate by id within a transaction (header lsn) from which they received rows \
-                 before this start",
-                Lsn(self.capture_state.end_lsn)
-            ));
+        let repeats = self.may_repeat() || self.capture_state.unfinished.is_some();
+        if !repeats || was == now || self.uses_test_decoding() {
+            return Ok(());
         }
+        let risk = Risk::PublicationChanged;
+        let found = format!(
+            "rows after {} may have been sent through publication {was:?}, and {now:?} can give \
+             their ids to other rows, which a consumer that drops repeated ids would lose",
+            Lsn(self.capture_state.end_lsn)
+        );
+        if self.plan.may_renumber_rows {
+            cx.warn(format!("{}: {found}", risk.code()));
+            return Ok(());
+        }
+        let fix = Fix::setting(
+            "restore the earlier `publication` and its `tables` in [sources.<source>] and \
+             <reload>; change them again when the capture has caught up and holds no row",
+        );
+        let fix = fix.or(Fix::setting(risk.acceptance()));
+        Err(refused(Finding::refusal(risk.code(), found, "", fix)))
     }
 
     /// Tells the router which routing columns the tables had before this start.

@@ -290,12 +290,13 @@ impl TableSnapshots {
         if let Some(scan) = &mut self.scan {
             scan.record(row, &mut self.change, is_of);
         }
-        if row.old.is_some() && is_partial(row) {
+        if (row.old.is_some() || self.queue.has_had_order_by) && is_partial(row) {
             self.record_move(row, is_of);
         }
     }
 
-    /// A row that gets a new key may move behind the cursor, without its TOAST values.
+    /// A row that gets a new key, or a new value in the order column, may move behind the cursor
+    /// without its TOAST values.
     #[cold]
     fn record_move(&mut self, row: &Row<'_, '_>, is_of: impl Fn(u32, (&str, &str)) -> bool) {
         let is_table = |it: &saved::TableSnapshot| is_of(it.oid, (&it.schema, &it.name));
@@ -304,9 +305,10 @@ impl TableSnapshots {
         };
         let id = entry.id;
         self.change.read(row, &entry.saved.key);
-        if self.change.needs_reread() && !self.queue.reread(id, &self.change.key) {
+        let may_have_moved = self.change.needs_reread() || entry.may_pass_over(&self.change.key);
+        if may_have_moved && !self.queue.reread(id, &self.change.key) {
             self.warnings.push(format!(
-                "the snapshot of {} starts over: too many rows with TOAST values got new keys",
+                "the snapshot of {} starts over: too many rows with TOAST values may have moved",
                 row.relation.table
             ));
         }

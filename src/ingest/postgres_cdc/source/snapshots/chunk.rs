@@ -16,6 +16,7 @@ use crate::ingest::postgres::errors::protocol;
 use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
 use crate::ingest::postgres::row::{ORDINAL_FLAG, Op, Row, TxHead};
 use crate::ingest::postgres_cdc::StreamError;
+use crate::ingest::postgres_cdc::ids::snapshot_row_id;
 use crate::ingest::postgres_cdc::snapshot::catalog::{LayoutColumn, SnapshotLayout};
 use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS};
 use crate::ingest::postgres_cdc::snapshot::window::{Verdict, Window};
@@ -31,6 +32,8 @@ use crate::time::{Millis, Now};
 /// A chunk holds a lock that DDL waits for. It is cut when it has sent rows for this long, and
 /// when it has waited this long for the stream or the destination.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The longest value of an order column, which is saved as part of the cursor (I5).
+const MAX_ORDER_VALUE_BYTES: usize = 1000;
 
 /// Where a DataRow has the value of a column.
 #[derive(Clone, Copy)]
@@ -45,6 +48,8 @@ enum DataRowField {
 /// Turns the DataRows of a table into rows of its relation.
 pub(super) struct RowBuilder {
     relation: Relation,
+    /// A DataRow has the value of an order column before its key.
+    has_order_value: bool,
     key_columns: usize,
     /// The table has no key, so changes are matched to a row by its values.
     is_keyless: bool,
@@ -86,11 +91,24 @@ impl RowBuilder {
         relation.version = u32::MAX - number;
         Ok(RowBuilder {
             relation,
+            has_order_value: layout.order_by.is_some(),
             key_columns: key.len(),
             is_keyless,
             places,
             tuple: TupleBuilder::new(),
         })
+    }
+
+    /// Passes the values that make up a cursor, and returns the key among them.
+    #[inline]
+    fn split_key<'b>(&self, values: &mut Values<'b>) -> Result<&'b [u8], ChunkEnd> {
+        if self.has_order_value {
+            let fits = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len) <= MAX_ORDER_VALUE_BYTES;
+            if !values.next().is_some_and(fits) {
+                return Err(ChunkEnd::LongOrderValue);
+            }
+        }
+        values.split_off(self.key_columns).ok_or(ChunkEnd::LongKey)
     }
 
     /// Appends a row. `oversized_bytes`: its size, if it was too large to read beyond its key.
@@ -125,13 +143,14 @@ enum ChunkEnd {
     ManyRereads,
     /// The key of a row that is too large to read does not fit into the row's head.
     LongKey,
+    LongOrderValue,
 }
 
 pub(super) struct SnapshotChunk {
     buffer: ReadBuffer,
     /// Identifies the server that reads the rows.
     server: String,
-    /// The rows' time and, once it is known, the watermark, from which their ids derive.
+    /// The rows' time and, once it is known, the watermark.
     head: TxHead,
     /// The number of keys that the chunk reads again; 0 if it continues the scan.
     keys: usize,
@@ -192,6 +211,12 @@ impl SnapshotChunk {
                 let why = "snapshot_row: a row above 64 MiB has a key of more than 1000 bytes; \
                            shorten one of them";
                 return Err(ScanEnd::failed(why));
+            }
+            Some(ChunkEnd::LongOrderValue) => {
+                return Err(ScanEnd::failed(format!(
+                    "snapshot_order: a value of the order column has more than \
+                     {MAX_ORDER_VALUE_BYTES} bytes; request the snapshot again with another column"
+                )));
             }
             // The time limit counts from the first row if the chunk can end after any row. A chunk
             // that reads given keys again cannot, so its limit counts from its latest progress.
@@ -261,19 +286,26 @@ impl SnapshotChunk {
     ) -> Result<(), SourceError> {
         // These rows may stand between those of a transaction, whose count they must not change.
         let last_change = encoder.appender.last_appended_row;
+        // A row that is read again by its key completes a change. Consumers need it even if they
+        // have had the same values before, so it takes its id from the watermark.
+        let id_seed = (self.keys == 0).then_some(entry.saved.reading.id_seed);
         let cursor = entry.advance();
-        let mut last_key = None;
+        let mut last_position = None;
         let mut result = Ok(());
         for body in bodies {
-            let mut values = Values::new(body.get(2..).unwrap_or_default());
-            let Some(key) = values.split_off(rows.key_columns) else {
-                self.halt = Some(ChunkEnd::LongKey);
-                break;
+            let wire = body.get(2..).unwrap_or_default();
+            let mut values = Values::new(wire);
+            let key = match rows.split_key(&mut values) {
+                Ok(key) => key,
+                Err(why) => {
+                    self.halt = Some(why);
+                    break;
+                }
             };
-            let matched =
-                if rows.is_keyless { &body[body.len() - values.wire_len()..] } else { key };
-            match window.validate(matched) {
+            let (position, others) = wire.split_at(wire.len() - values.wire_len());
+            match window.validate(if rows.is_keyless { others } else { key }) {
                 Verdict::Send => {
+                    encoder.ids().fixed = id_seed.map(|seed| snapshot_row_id(seed, wire));
                     let number = (self.head, self.count | ORDINAL_FLAG);
                     result = rows.append(
                         (&mut cx.batch, encoder),
@@ -298,18 +330,19 @@ impl SnapshotChunk {
                 Verdict::Reread => cursor.rereads.push(key.to_vec()),
             }
             self.count += 1;
-            last_key = Some(key);
+            last_position = Some(position);
             if cx.batch.should_yield() {
                 break;
             }
         }
-        if let Some(key) = last_key.filter(|_| self.keys == 0) {
-            key.clone_into(&mut cursor.after);
+        if let Some(position) = last_position.filter(|_| self.keys == 0) {
+            position.clone_into(&mut cursor.after);
             entry.obstacle = None;
         }
-        if last_key.is_some() {
+        if last_position.is_some() {
             self.first_row_at.get_or_insert(cx.now.mono);
         }
+        encoder.ids().fixed = None;
         encoder.appender.last_appended_row = last_change;
         rows.tuple.clear();
         result

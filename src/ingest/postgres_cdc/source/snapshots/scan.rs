@@ -79,8 +79,8 @@ impl ScanEnd {
         let advice = match error.code.get(..2) {
             _ if error.code == "55P03" => "; the snapshot continues when the table is unlocked",
             Some("22" | "42" | "25" | "0A") => {
-                "; if the cause is a condition, request the snapshot again with another one, and \
-                 qualify its functions with their schema"
+                "; if the cause is a condition or an order column, request the snapshot again with \
+                 another one, and qualify its functions with their schema"
             }
             _ => "",
         };
@@ -223,7 +223,8 @@ impl SnapshotScan {
         Links { session, entry, chunks, .. }: Links<'_>,
         answer: &[Rows],
     ) -> Result<(), ScanEnd> {
-        let layout = catalog::validate(&entry.table(), &self.filter, answer)
+        let order_by = entry.saved.reading.order_by.as_deref();
+        let layout = catalog::validate_ordered(&entry.table(), &self.filter, order_by, answer)
             .map_err(|finding| ScanEnd::Refused(finding.problem(SNAPSHOT_BLOCKED)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
             let why = "snapshot_table: another table has this name now";
@@ -232,6 +233,10 @@ impl SnapshotScan {
         if entry.adopt(&layout) {
             let what = if layout.files.is_some() { "its data files have" } else { "its key has" };
             cx.warn(format!("the snapshot of {} starts over: {what} changed", layout.table));
+        }
+        if entry.saved.reading.id_seed == 0 {
+            entry.saved.reading.id_seed = cx.rng.u64(1..);
+            cx.request(Action::SaveBeforeSending);
         }
         *chunks = chunks.wrapping_add(1);
         let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
@@ -256,7 +261,9 @@ impl SnapshotScan {
     ) -> Result<(), ScanEnd> {
         let Some(ScannedTable { layout, .. }) = &self.table else { return Ok(()) };
         let described = &answer[..answer.len().saturating_sub(1)];
-        if catalog::validate(&layout.table, &self.filter, described).ok().as_ref() != Some(layout) {
+        let order_by = links.entry.saved.reading.order_by.as_deref();
+        let current = catalog::validate_ordered(&layout.table, &self.filter, order_by, described);
+        if current.ok().as_ref() != Some(layout) {
             return Err(ScanEnd::Cut);
         }
         let row = only_row(answer)?;
