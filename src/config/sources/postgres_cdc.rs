@@ -66,6 +66,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         may_adopt_slot: section.has("slot") || delivery.accepted_risks.has(Risk::ForeignSlot),
         accepted_risks: delivery.accepted_risks.clone(),
         publication,
+        may_renumber_rows: delivery.accepted_risks.has(Risk::PublicationChanged),
         tables,
         decoder,
         streaming,
