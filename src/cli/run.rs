@@ -33,7 +33,7 @@ use crate::state_dir::FileFaults;
 use crate::statefile::StateFiles;
 use crate::status::admin_command::AdminCommand;
 use crate::time::Millis;
-use crate::workers::{Workers, mapping};
+use crate::workers::{Workers, mapping, spool};
 
 /// The most admin commands that may wait for the control thread.
 const MAX_PENDING_COMMANDS: usize = 128;
@@ -107,6 +107,7 @@ fn perform(
     let pinned_cpus = if sizing.is_pinned { &sizing.cpus[..] } else { &[] };
     let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
     let unbound = workers.listen(plan);
+    spool::warn_of_abandoned_spools(plan);
     let failed = failed_sources(plan, unmapped, unbound, workers.listen_errors())?;
     let cache = StatusCache::new(info, Some(Clock::shared().instant(Millis(0))));
     let (orders, commands) = command_channel()?;

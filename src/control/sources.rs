@@ -179,9 +179,10 @@ pub(super) fn start_routed(
         let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
         tracing::warn!(source = %key, why, "{text}");
     }
+    let port = control.shards.port(shard, id);
     let worker =
         workers
-            .connect(plan, control.resolver.thread(), control.shards.port(shard, id))
+            .connect(plan, control.state_dir.path(), control.resolver.thread(), port)
             .map_err(|error| (reason::START_FAILED, super::StartError::Io(error).to_string()))?;
     control.shards.send(shard, ShardCommand::AddRouted(Box::new(spec), worker));
     Ok(control.register_feed(FeedHome { shard }))

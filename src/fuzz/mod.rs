@@ -26,12 +26,13 @@ use crate::config::{Config, RoutedPlan, SystemSecrets};
 type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
 
 /// The targets that generate their own seeds.
-const TARGETS: [Target; 12] = [
+const TARGETS: [Target; 13] = [
     ("plugin_replies", sources::plugin, sources::plugin_seeds),
     ("poller_replies", sources::poller, sources::poller_seeds),
     ("etcd_records", stored::etcd, stored::etcd_seeds),
     ("log_files", sources::logs, sources::logs_seeds),
     ("mqtt_packets", sources::mqtt, sources::mqtt_seeds),
+    ("mqtt_spool", stored::spool, stored::spool_seeds),
     ("dead_letters", stored::letters, stored::letters_seeds),
     ("webhooks", payloads::webhook, payloads::webhook_seeds),
     ("gateway_blocks", gateway::blocks, gateway::blocks_seeds),

@@ -1,5 +1,5 @@
 //! Fuzz targets for data that Tidegate stores and later reads back, and that may have been damaged
-//! in between: the keys and values in etcd, and dead letters.
+//! in between: the keys and values in etcd, dead letters, and the spool of an MQTT source.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::encode_header;
 use crate::ops::message_output::readable_lines;
 use crate::statefile::format;
+use crate::statefile::spool::{Entry, FILE_HEADER_BYTES, Span, delivered_bytes, first_span};
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 use crate::status::losses::{Loss, LossLedger};
 use crate::status::member_report::{MemberReport, combine};
@@ -173,4 +174,43 @@ pub(super) fn letters_seeds() -> Vec<Vec<u8>> {
         encode_header(&mut letter, key, value);
     }
     vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec()]
+}
+
+/// Reading a spool file makes progress, and an intact span consists of whole entries.
+pub(super) fn spool(data: &[u8]) -> bool {
+    let Some((header, mut rest)) = data.split_first_chunk::<FILE_HEADER_BYTES>() else {
+        return false;
+    };
+    // Few mutations keep the checksums, so the decoder also gets the bytes unchecked.
+    if let Some((entry, size)) = Entry::decode(rest) {
+        let mut encoded = Vec::new();
+        entry.encode(&mut encoded);
+        assert_eq!(Entry::decode(&encoded), Some((entry, size)));
+    }
+    let mut is_intact = delivered_bytes(header).is_ok();
+    loop {
+        let size = match first_span(rest) {
+            Span::Cut(size) => {
+                assert!(size > rest.len());
+                return is_intact && rest.is_empty();
+            }
+            Span::Damaged(size) => {
+                is_intact = false;
+                size
+            }
+            Span::Intact(size) => {
+                let mut entries = &rest[..size];
+                while !entries.is_empty() {
+                    entries = &entries[Entry::decode(entries).expect("an intact entry").1..];
+                }
+                size
+            }
+        };
+        assert!(size > 0);
+        rest = &rest[size..];
+    }
+}
+
+pub(super) fn spool_seeds() -> Vec<Vec<u8>> {
+    vec![include_bytes!("../../tests/golden/state/v1.spool").to_vec()]
 }

@@ -59,6 +59,11 @@ fn mqtt_packets() {
 }
 
 #[test]
+fn mqtt_spool() {
+    fuzz("mqtt_spool");
+}
+
+#[test]
 fn dead_letters() {
     fuzz("dead_letters");
 }

@@ -223,6 +223,9 @@ pub(crate) struct Input {
     /// The source has several reads in flight, which it chooses in [`Source::plan_read`]. The send
     /// window and the free memory then hold back its appends instead of its credits.
     pub reads_side_by_side: bool,
+    /// The source has messages on the local disk, so it is also polled while it waits to connect
+    /// again.
+    pub has_local_backlog: bool,
     /// Bytes in the source's buffers.
     pub held: u64,
     /// Bytes of the next read, once all earlier input is appended. The feed reserves them and

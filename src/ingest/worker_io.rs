@@ -6,7 +6,7 @@
 use super::file::io::{FileEvent, FileRequest};
 use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
 use super::iggy_routed::io::{LinkAnswer, LinkRequest};
-use super::mqtt::io::{ConnectionId, MqttEvent, MqttRequest};
+use super::mqtt::io::{ConnectionId, MqttEvent, MqttRequest, SpoolEvent, SpoolRequest};
 use super::plugin::io::{PluginAnswer, PluginCall, Session};
 use super::poller::io::{Answer, Query};
 use crate::pacing::Delivery;
@@ -20,6 +20,7 @@ pub(crate) enum WorkerRequest {
     Http(RequestId, HttpReply),
     Listener(ListenerUpdate),
     Mqtt(MqttRequest),
+    Spool(SpoolRequest),
     Plugin(Session, PluginCall),
 }
 
@@ -32,5 +33,6 @@ pub(crate) enum WorkerEvent {
     File(FileEvent),
     Http(RequestId, HttpEvent),
     Mqtt(ConnectionId, MqttEvent),
+    Spool(SpoolEvent),
     Plugin(Session, PluginAnswer),
 }

@@ -1,5 +1,5 @@
 //! Owns the state directory: it reads and writes the state files, changes the files beside them
-//! ([`durable`], [`pauses`]), and locks the directory ([`lock`](mod@lock)) or one source
+//! ([`durable`], [`pauses`], [`spool`]), and locks the directory ([`lock`](mod@lock)) or one source
 //! ([`source_lock`]). [`crate::statefile::names`] has the name of every file.
 //!
 //! [`Save`] decides which operation comes next, and this module performs it and passes back the
@@ -18,6 +18,7 @@ mod lock;
 mod owner;
 mod pauses;
 pub(crate) mod source_lock;
+pub(crate) mod spool;
 
 use std::future::poll_fn;
 use std::ops::Range;

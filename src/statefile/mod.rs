@@ -24,6 +24,7 @@ pub(crate) mod routed;
 #[cfg(test)]
 mod samples;
 pub(crate) mod snapshots;
+pub(crate) mod spool;
 pub mod store;
 pub(crate) mod witness;
 

@@ -102,6 +102,23 @@ pub(crate) fn spill(feed: FeedId, xid: u32) -> String {
     format!("{}.{xid}.{SPILL_EXTENSION}", feed.0)
 }
 
+/// One of the files in which an MQTT source keeps messages. A higher number has newer ones.
+pub(crate) fn spool(source: &str, number: u64) -> String {
+    format!("{source}.{number}.spool")
+}
+
+/// The arguments of [`spool`] that give `name`, if there are any.
+pub(crate) fn parse_spool(name: &str) -> Option<(&str, u64)> {
+    let (source, number) = name.strip_suffix(".spool")?.rsplit_once('.')?;
+    let number = number.parse().ok()?;
+    (is_source_key(source) && spool(source, number) == name).then_some((source, number))
+}
+
+/// The file that the worker of a spool keeps locked.
+pub(crate) fn spool_lock(dir: &Path, source: &str) -> PathBuf {
+    dir.join(format!("{source}.spool.lock"))
+}
+
 /// The file that the process `pid` creates to find out whether it may write to the directory.
 pub(crate) fn write_probe(pid: u32) -> String {
     format!("write-probe.{pid}")

@@ -679,6 +679,10 @@ reasons! {
         "if a property of MQTT 5 is at fault, read without properties: set \
          `protocol = \"mqtt311\"` in [sources.<source>] and <reload>",
         "drop such messages, which loses them: <set-drop> and <reload>";
+    /// A file of [the spool](../guides/mqtt.md#the-spool) cannot be opened or read.
+    SPOOL_UNREADABLE = Degraded "spool_unreadable",
+        "the spool in <state-dir> cannot be read, and newer messages wait at the broker" =>
+        "correct the reported error; the daemon retries";
     /// The broker has [a session](../guides/mqtt.md#the-session) under the default `client_id`,
     /// and the source has no saved state of it.
     FOREIGN_SESSION = Error "foreign_session",

@@ -21,9 +21,11 @@ pub(crate) mod mapping;
 pub(crate) mod mqtt;
 pub(crate) mod plugin;
 pub(crate) mod poller;
+pub(crate) mod spool;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -106,6 +108,7 @@ impl Workers {
         }
         let files = config.routed.iter().filter(|it| matches!(it.source, SourcePlan::File(_)));
         self.files.retain(|key, _| files.clone().any(|it| it.delivery.key == *key));
+        spool::warn_of_abandoned_spools(config);
         self.requests = requests;
         self.listeners.reload(config, &self.requests);
         self.listen(config)
@@ -115,6 +118,7 @@ impl Workers {
     pub fn connect(
         &mut self,
         plan: &RoutedPlan,
+        state_dir: &Path,
         resolver: ResolverThread,
         port: Port,
     ) -> io::Result<Option<WorkerHandle>> {
@@ -128,7 +132,10 @@ impl Workers {
                 file::start(files.clone(), open.clone(), port).map(Some)
             }
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
-            SourcePlan::Mqtt(plan) => mqtt::start(plan.clone(), port).map(Some),
+            SourcePlan::Mqtt(broker) => {
+                let spool = spool::start(state_dir, &plan.delivery.key, port.clone())?;
+                mqtt::start(broker.clone(), spool, port).map(Some)
+            }
             SourcePlan::Plugin(plugin) => {
                 let (handle, thread) = plugin::start(plugin.clone(), self.pinned.clone(), port)?;
                 self.plugins.insert(plan.delivery.key.clone(), thread);

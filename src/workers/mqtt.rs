@@ -6,15 +6,17 @@
 //! source has no room for messages.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -24,7 +26,7 @@ use crate::ingest::mqtt::CLOSE_WAIT;
 use crate::ingest::mqtt::decode::Decoder;
 use crate::ingest::mqtt::encode::encode;
 use crate::ingest::mqtt::io::{
-    Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES,
+    Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES, SpoolRequest,
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::net::access::read_trust_as;
@@ -44,20 +46,31 @@ type BrokerFailure = (Reason, String);
 /// The most packets to read, and how long the broker may be silent.
 type ReadLimits = (usize, Duration);
 
+struct ReadOrder {
+    limits: ReadLimits,
+    /// See [`MqttRequest::ReadForSpool`].
+    acks_at_once: bool,
+}
+
 trait BrokerStream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> BrokerStream for S {}
 
-/// Starts the thread. It ends after the handle is dropped.
-pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle> {
+/// Starts the thread. It ends after the handle is dropped. The handle passes the requests for the
+/// spool on to `spool`.
+pub(super) fn start(
+    plan: Arc<MqttPlan>,
+    spool: UnboundedSender<SpoolRequest>,
+    port: Port,
+) -> io::Result<WorkerHandle> {
     let runtime = runtime()?;
     let (sender, requests) = unbounded_channel();
     let thread = std::thread::Builder::new().name("tidegate-mqtt".to_owned());
     thread.spawn(move || runtime.block_on(serve(plan, requests, port)))?;
-    Ok(Box::new(move |request| {
-        if let WorkerRequest::Mqtt(request) = request {
-            // The thread is gone only after a panic, which stops the daemon.
-            let _ = sender.send(request);
-        }
+    Ok(Box::new(move |request| match request {
+        // A thread is gone only after a panic, which stops the daemon.
+        WorkerRequest::Mqtt(request) => _ = sender.send(request),
+        WorkerRequest::Spool(request) => _ = spool.send(request),
+        _ => {}
     }))
 }
 
@@ -101,7 +114,7 @@ impl ProbeFailure {
 }
 
 async fn log_in(plan: &MqttPlan) -> Result<Accepted, ProbeFailure> {
-    let mut stream = dial(plan).await.map_err(ProbeFailure::of_dial)?;
+    let (mut stream, _) = dial(plan).await.map_err(ProbeFailure::of_dial)?;
     let exchange = async {
         write(plan, &mut stream, vec![Outgoing::Connect]).await?;
         match read(plan, &mut stream, &mut Decoder::new(plan), (1, plan.timeout)).await?.pop() {
@@ -136,8 +149,13 @@ async fn serve(plan: Arc<MqttPlan>, mut requests: UnboundedReceiver<MqttRequest>
                 tokio::spawn(connection.run(reads.1, writes.1));
                 current = Some((reads.0, writes.0));
             }
-            (MqttRequest::ReadFirst, Some((reads, _))) => _ = reads.send((1, plan.timeout)),
-            (MqttRequest::Read, Some((reads, _))) => _ = reads.send((MAX_PACKETS, silence(&plan))),
+            (MqttRequest::ReadFirst, Some((reads, _))) => {
+                _ = reads.send(ReadOrder { limits: (1, plan.timeout), acks_at_once: false });
+            }
+            (read @ (MqttRequest::Read | MqttRequest::ReadForSpool), Some((reads, _))) => {
+                let acks_at_once = read == MqttRequest::ReadForSpool;
+                _ = reads.send(ReadOrder { limits: (MAX_PACKETS, silence(&plan)), acks_at_once });
+            }
             (MqttRequest::Send(packets), Some((_, writes))) => _ = writes.send(packets),
             (MqttRequest::Close, _) | (_, None) => current = None,
         }
@@ -160,17 +178,17 @@ struct BrokerConnection {
 impl BrokerConnection {
     async fn run(
         self,
-        reads: UnboundedReceiver<ReadLimits>,
+        reads: UnboundedReceiver<ReadOrder>,
         writes: UnboundedReceiver<Vec<Outgoing>>,
     ) {
         let (reason, detail) = match dial(&self.plan).await {
-            Ok(stream) => {
+            Ok((stream, socket)) => {
                 self.emit(MqttEvent::Dialed).await;
                 let (reader, writer) = tokio::io::split(stream);
                 // The reader comes first, as a DISCONNECT says more than a failed write.
                 tokio::select! {
                     biased;
-                    failure = self.serve_reads(reader, reads) => failure,
+                    failure = self.serve_reads(reader, socket, reads) => failure,
                     failure = self.serve_writes(writer, writes) => failure,
                 }
             }
@@ -182,10 +200,15 @@ impl BrokerConnection {
     async fn serve_reads(
         &self,
         mut reader: impl AsyncRead + Unpin,
-        mut reads: UnboundedReceiver<ReadLimits>,
+        socket: OwnedFd,
+        mut reads: UnboundedReceiver<ReadOrder>,
     ) -> BrokerFailure {
         let mut decoder = Decoder::new(&self.plan);
-        while let Some(limits) = reads.recv().await {
+        while let Some(ReadOrder { limits, acks_at_once }) = reads.recv().await {
+            if acks_at_once {
+                // The read reports a socket that has failed.
+                let _ = SockRef::from(&socket).set_tcp_quickack(true);
+            }
             match read(&self.plan, &mut reader, &mut decoder, limits).await {
                 Ok(packets) => self.emit(MqttEvent::Packets(packets)).await,
                 Err(failure) => return failure,
@@ -221,21 +244,24 @@ impl BrokerConnection {
     }
 }
 
-/// Reads the certificates anew each time, so that renewed ones need no restart.
-async fn dial(plan: &MqttPlan) -> Result<Box<dyn BrokerStream>, BrokerFailure> {
+/// Returns the stream, and a second handle of its socket for setting options. Reads the
+/// certificates anew each time, so that renewed ones need no restart.
+async fn dial(plan: &MqttPlan) -> Result<(Box<dyn BrokerStream>, OwnedFd), BrokerFailure> {
     let lookup = lookup_host((plan.host.clone(), plan.port));
     let found = Vec::from_iter(within(plan, plan.timeout, lookup).await?);
     plan.guard.check(&found).map_err(|refusal| (BROKER_NEEDS_TLS, refusal.to_string()))?;
     let socket = within(plan, plan.timeout, TcpStream::connect(found.as_slice())).await?;
     socket.set_nodelay(true).map_err(|error| failed(plan, &error))?;
-    let Some(tls) = &plan.tls else { return Ok(Box::new(socket)) };
+    let handle = socket.as_fd().try_clone_to_owned().map_err(|error| failed(plan, &error))?;
+    let Some(tls) = &plan.tls else { return Ok((Box::new(socket), handle)) };
     let identity = tls.identity.as_ref().map(|(chain, key)| (chain.as_path(), key.as_path()));
     let trust = read_trust_as(&tls.server, identity).map_err(|it| (BROKER_TLS_FAILED, it.why))?;
     let name = ServerName::try_from(tls.server.domain.as_ref().unwrap_or(&plan.host).clone());
     let name = name.map_err(|error| (BROKER_TLS_FAILED, error.to_string()))?;
     let handshake = TlsConnector::from(trust.config()).connect(name, socket);
     let stream = within(plan, plan.timeout, handshake).await;
-    Ok(Box::new(stream.map_err(|(_, detail)| (BROKER_TLS_FAILED, detail))?))
+    let stream = stream.map_err(|(_, detail)| (BROKER_TLS_FAILED, detail))?;
+    Ok((Box::new(stream), handle))
 }
 
 async fn read(

@@ -91,6 +91,8 @@ struct SourceTable<'a> {
     section: &'a Section<'a>,
     clusters: &'a DeclaredClusters,
     drain_timeout: Option<Duration>,
+    /// The file has `[coordination]`.
+    in_group: bool,
 }
 
 /// The sources of a file. A source with errors of its own is left out.
@@ -143,6 +145,7 @@ pub(super) fn read(
         let advice = "add [sources.<name>] with kind, from, to and include";
         root.fail("sources", words("no source in it", "at least one source", advice));
     }
+    let in_group = root.has("coordination");
     for (key, section) in tables {
         let named = check_name(key, &section);
         if let Some(key) = background_key(&section) {
@@ -163,7 +166,8 @@ pub(super) fn read(
         match section.choice("kind", &kinds).map(|kind| variant(kind, &section)) {
             Some((_, Some(_))) if rules::advice::refuse_mixed_keys(&section) => {}
             Some((kind, Some(read))) => {
-                let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
+                let table =
+                    SourceTable { key, kind, section: &section, clusters, drain_timeout, in_group };
                 if let Some((mut delivery, source)) = read(&table).filter(|_| named) {
                     delivery.update_rules();
                     super::routing::admission::refuse_numeric_names(&section, &delivery);

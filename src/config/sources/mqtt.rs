@@ -77,6 +77,8 @@ pub(crate) struct MqttPlan {
     pub timeout: Duration,
     pub receive_maximum: u16,
     pub max_packet_bytes: usize,
+    /// 0 if no message is written to the spool.
+    pub max_spool_bytes: u64,
     pub skips_retained: bool,
     pub include_metadata: bool,
     pub property_headers: bool,
@@ -153,7 +155,7 @@ impl MqttPlan {
 
 pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
-    let plan = read_plan(table.key, section);
+    let plan = read_plan(table);
     let keys = [("topic", Some(KeyEncoding::Bytes)), ("balanced", None)];
     let own_key = policy(section, "partition_by", &keys);
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
@@ -164,7 +166,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     Some((delivery, SourcePlan::Mqtt(Arc::new(plan))))
 }
 
-fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
+fn read_plan(table: &SourceTable<'_>) -> Option<MqttPlan> {
+    let SourceTable { key, section, .. } = *table;
     let broker = read_broker(section);
     let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
     let client_id = read_client_id(key, section);
@@ -187,6 +190,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let property_headers = section.boolean_or("property_headers", true) && !include_metadata;
     let max_packet_bytes = section.size_in("max_packet_bytes", 1 << 10..=MAX_BATCH_BYTES);
     let max_packet_bytes = section.bytes_or("max_packet_bytes", max_packet_bytes, 1 << 20) as usize;
+    let max_spool_bytes = read_max_spool_bytes(table);
     let keep_alive = read_seconds(section, "keep_alive", 30, u16::MAX.into()) as u16;
     let timeout = section.interval_or("timeout", Duration::from_secs(10));
     let receive_maximum = section.count_or("receive_maximum", u16::MAX.into(), 16_384) as u16;
@@ -213,6 +217,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
         timeout,
         receive_maximum,
         max_packet_bytes,
+        max_spool_bytes,
         skips_retained,
         include_metadata,
         property_headers,
@@ -231,6 +236,14 @@ fn read_client_id(key: &str, section: &Section<'_>) -> String {
     let note = "if set, the source also uses a session of which it has no saved state";
     section.record("client_id", Used::Implied(default.as_str().into(), note));
     default
+}
+
+/// A member of a group spools only on request, because the member that takes the source over could
+/// not deliver what lies on another one's disk.
+fn read_max_spool_bytes(table: &SourceTable<'_>) -> u64 {
+    const KEY: &str = "max_spool_bytes";
+    let default = if table.in_group { 0 } else { 1 << 30 };
+    table.section.bytes_or(KEY, table.section.size_in(KEY, 0..=1 << 40), default)
 }
 
 /// The expiry in seconds, or [`NEVER_EXPIRES`].

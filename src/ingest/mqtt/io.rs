@@ -1,5 +1,5 @@
-//! The requests and events that an MQTT source and its worker thread exchange. They are the same
-//! for MQTT 3.1.1 and MQTT 5.
+//! The requests and events that an MQTT source and its worker threads exchange. They are the
+//! same for MQTT 3.1.1 and MQTT 5.
 
 use bytes::Bytes;
 
@@ -20,6 +20,9 @@ pub(crate) enum MqttRequest {
     ReadFirst,
     /// Reads at least one packet.
     Read,
+    /// As `Read`, and first has TCP acknowledge what has arrived. Under Nagle's algorithm, a broker
+    /// would otherwise hold the rest of its window back until the spool's next sync has ended.
+    ReadForSpool,
     Send(Vec<Outgoing>),
     /// Writes what is queued, and gives the broker a moment to close the connection.
     Close,
@@ -31,6 +34,37 @@ pub(crate) enum MqttEvent {
     Packets(Vec<Incoming>),
     /// The last event of a connection.
     Ended(Reason, String),
+}
+
+/// Work on the spool. The positions are those of the source's backlog.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum SpoolRequest {
+    Open,
+    /// Stores these entries at this position, and syncs them.
+    Append(u64, Vec<Bytes>),
+    Read(u64),
+    /// Iggy has every message before this position.
+    Release(u64),
+}
+
+/// The answer to a [`SpoolRequest`], or its error.
+#[derive(Debug)]
+pub(crate) enum SpoolEvent {
+    /// The position after the entries that an earlier run has left, which begin at 0.
+    Opened(Result<u64, String>),
+    Appended(Result<(), String>),
+    Read(Result<Box<SpoolRead>, String>),
+    Released(Result<(), String>),
+}
+
+/// The part of the spool from `start` to `end`.
+#[derive(Debug)]
+pub(crate) struct SpoolRead {
+    pub start: u64,
+    pub end: u64,
+    /// Intact entries. There are none if the part is torn or damaged.
+    pub entries: Bytes,
+    pub damaged_file: Option<String>,
 }
 
 /// A packet for the broker.

@@ -1,5 +1,5 @@
 //! The MQTT source (`kind = "mqtt"`). It subscribes to a broker, and acknowledges a message to the
-//! broker only after Iggy has acknowledged it. The connection goes through these phases:
+//! broker only when Iggy or the spool has stored it. The connection goes through these phases:
 //!
 //! ```text
 //! Closed ─▶ Dialing ─▶ Saving ─▶ Connecting ─▶ Open ─▶ Closing ─▶ Closed
@@ -7,13 +7,14 @@
 //!
 //! The broker's session records which messages are still unacknowledged, so the source has no
 //! position to save before it acknowledges one. This file manages the connection, [`session`] the
-//! subscriptions, [`inbox`] the messages, and [`in_flight`] their packet ids. [`overflow`] knows
-//! when the broker may have dropped messages.
+//! subscriptions, [`inbox`] and [`backlog`] the messages, and [`in_flight`] their packet ids.
+//! [`spool`] talks to the spool's worker, and [`overflow`] knows when the broker may drop messages.
 //!
 //! The worker uses only the codecs of the MQTT client crates. Their event loops cannot ping without
 //! also reading, skip a bad packet, or change the filters of a session that an earlier process
 //! made.
 
+mod backlog;
 pub(crate) mod decode;
 pub(crate) mod encode;
 mod headers;
@@ -23,21 +24,24 @@ pub(crate) mod io;
 mod overflow;
 mod refusals;
 mod session;
+mod spool;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::backlog::Backlog;
 use self::in_flight::InFlight;
 use self::inbox::Inbox;
 use self::io::{
-    Accepted, Ack, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, Publish, READ_BYTES,
+    Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, Publish, READ_BYTES,
 };
 use self::overflow::{BacklogCause, BacklogPeriod, OverflowRisk};
 use self::session::Session;
 pub(super) use self::session::{first_checkpoint, forgotten_session};
 pub(crate) use self::session::{foreign_session_refusal, owns_session};
+use self::spool::SpoolHealth;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::reset::ForgottenPosition;
 use super::source::{
@@ -49,7 +53,7 @@ use crate::statefile::routed::Checkpoint;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 use crate::status::report::SourceStatus;
-use crate::time::{Millis, UnixMicros};
+use crate::time::Millis;
 
 /// How long a stop waits for the broker to close the connection, which shows that it has read the
 /// last acknowledgements.
@@ -84,14 +88,16 @@ pub(crate) struct Mqtt {
     inbox: Inbox,
     in_flight: InFlight,
     overflow: OverflowRisk,
-    /// The acknowledgements that became due in this turn, and when their messages arrived.
-    due: Vec<(UnixMicros, Vec<Ack>)>,
+    backlog: Backlog,
+    spool: SpoolHealth,
     connection: ConnectionId,
     phase: Phase,
     /// Sent together at the end of the turn.
     outgoing: Vec<Outgoing>,
     is_reading: bool,
     is_draining: bool,
+    /// A commit of an orderly stop waits until the spool has settled.
+    is_committing: bool,
 }
 
 impl Mqtt {
@@ -101,13 +107,15 @@ impl Mqtt {
             inbox: Inbox::new(plan.clone()),
             in_flight: InFlight::default(),
             overflow: OverflowRisk::default(),
-            due: Vec::new(),
+            backlog: Backlog::default(),
+            spool: SpoolHealth::default(),
             plan,
             connection: 0,
             phase: Phase::Closed,
             outgoing: Vec::new(),
             is_reading: false,
             is_draining: false,
+            is_committing: false,
         })
     }
 
@@ -134,19 +142,25 @@ impl Mqtt {
             }
             (MqttEvent::Packets(packets), _) => {
                 self.is_reading = false;
-                return packets.into_iter().try_for_each(|packet| self.handle_packet(cx, packet));
+                let mut arrived = Vec::with_capacity(packets.len());
+                let handle = |packet| self.handle_packet(cx, packet, &mut arrived);
+                let result = packets.into_iter().try_for_each(handle);
+                self.inbox.receive(cx, &arrived, &mut self.backlog);
+                return result;
             }
         }
         Ok(())
     }
 
+    /// A message that is to be delivered or acknowledged is added to `arrived`.
     fn handle_packet(
         &mut self,
         cx: &mut SourceCtx<'_>,
         packet: Incoming,
+        arrived: &mut Vec<Publish>,
     ) -> Result<(), SourceError> {
         match (packet, self.is_open()) {
-            (Incoming::Publish(publish), true) => self.handle_publish(cx, publish),
+            (Incoming::Publish(publish), true) => arrived.extend(self.handle_publish(cx, publish)),
             (Incoming::Refused(reason, detail), _) => {
                 return Err(SourceError::Retry(reason, detail));
             }
@@ -176,9 +190,10 @@ impl Mqtt {
         Ok(())
     }
 
-    fn handle_publish(&mut self, cx: &mut SourceCtx<'_>, mut publish: Publish) {
+    /// Returns the message, unless it is a copy.
+    fn handle_publish(&mut self, cx: &mut SourceCtx<'_>, mut publish: Publish) -> Option<Publish> {
         if !self.in_flight.admit(cx.now.mono, &publish) {
-            return;
+            return None;
         }
         if self.session.handle_publish(&publish) {
             cx.request(Action::Save);
@@ -187,7 +202,7 @@ impl Mqtt {
         if !publish.is_retained {
             self.report_overflow_risk(cx);
         }
-        self.inbox.push(cx.now.wall, publish);
+        Some(publish)
     }
 
     fn handle_pong(&mut self, cx: &mut SourceCtx<'_>) {
@@ -226,7 +241,8 @@ impl Mqtt {
 
     /// Queues the acknowledgements that are due, and notes whether they have held the broker back.
     fn acknowledge(&mut self, cx: &mut SourceCtx<'_>) {
-        for (arrived_at, acks) in std::mem::take(&mut self.due) {
+        for (arrived_at, acks) in self.backlog.take_due() {
+            self.session.record_delivery(arrived_at);
             let waited = Duration::from_micros(cx.now.wall.0.saturating_sub(arrived_at.0));
             if waited >= RESENT_AFTER {
                 self.in_flight.expect_copies(cx.now.mono);
@@ -330,8 +346,27 @@ impl Mqtt {
         }
         self.phase = Phase::Closed;
         self.is_reading = false;
-        self.inbox.forget_acks();
+        self.backlog.forget_acks();
         self.in_flight = InFlight::default();
+    }
+
+    fn dial(&mut self, cx: &mut SourceCtx<'_>) {
+        self.connection += 1;
+        ask(cx, MqttRequest::Dial(self.connection));
+    }
+
+    /// Answers the commit of an orderly stop, once the next start would not repeat what is spooled.
+    fn continue_commit(&mut self, cx: &mut SourceCtx<'_>) {
+        if !self.is_committing || !self.backlog.is_settled() {
+            return;
+        }
+        self.is_committing = false;
+        if self.is_open() && !self.backlog.owes_acks() {
+            self.close(cx);
+            self.phase = Phase::Closing { until: cx.now.mono + CLOSE_WAIT };
+        } else {
+            cx.request(Action::Committed(Ok(())));
+        }
     }
 
     fn finish_closing(&mut self, cx: &mut SourceCtx<'_>) {
@@ -347,9 +382,8 @@ impl Source for Mqtt {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         self.inbox.start(cx);
-        self.connection += 1;
         self.phase = Phase::Dialing;
-        ask(cx, MqttRequest::Dial(self.connection));
+        self.open_spool_and_dial(cx);
         Ok(())
     }
 
@@ -371,6 +405,7 @@ impl Source for Mqtt {
                 }
                 self.close(cx);
             }
+            SourceEvent::Worker(WorkerEvent::Spool(event)) => return self.handle_spool(cx, event),
             SourceEvent::Saved if self.phase == Phase::Saving => {
                 self.phase = Phase::Connecting;
                 let connect = match self.only_asks_for_session() {
@@ -391,12 +426,19 @@ impl Source for Mqtt {
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        self.inbox.poll(cx)
+        if cx.batch.must_wait_for_acks() {
+            return Ok(Polled::Idle);
+        }
+        let polled = self.inbox.poll(cx, &mut self.backlog)?;
+        self.read_spool(cx);
+        Ok(polled)
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let now = cx.now.mono;
         self.acknowledge(cx);
+        self.drive_spool(cx);
+        self.continue_commit(cx);
         match &mut self.phase {
             Phase::Open { ping_at, ping_every } => {
                 if *ping_at <= now {
@@ -423,6 +465,7 @@ impl Source for Mqtt {
 
     fn stop(&mut self, cx: &mut SourceCtx<'_>, stop: Stop) {
         self.is_draining = stop == Stop::Drain;
+        self.is_committing = false;
         if self.is_draining {
             cx.info(format!("until the source runs again, {}", self.plan.loss_of_unread()));
         }
@@ -434,35 +477,36 @@ impl Source for Mqtt {
     /// Only a new connection makes the broker send the discarded messages again.
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
         self.close(cx);
-        self.inbox.discard_waiting();
+        self.backlog.rewind();
     }
 
     fn input(&self) -> Input {
-        let wants = self.is_open() && !self.is_reading && !self.inbox.has_waiting();
+        let has_waiting = self.backlog.has_waiting();
+        let wants = self.is_open() && !self.is_reading && !has_waiting;
         Input {
             uses_credits: true,
             // The broker's own window limits what a crash repeats.
             ignores_window: true,
-            held: self.inbox.bytes(),
+            has_local_backlog: self.backlog.is_next_spooled(),
+            held: self.backlog.memory(),
             wanted: wants.then_some(READ_BYTES as u64),
-            reading: self.is_reading.then_some(READ_BYTES as u64),
+            // The feed does not limit the appends of a source that reads, and a read for the spool
+            // frees no memory for them.
+            reading: (self.is_reading && !has_waiting).then_some(READ_BYTES as u64),
             ..Input::default()
         }
     }
 
     fn unsealed(&self) -> Unsealed {
-        Unsealed { moves_position: self.inbox.has_open(), ..Unsealed::default() }
+        Unsealed { moves_position: self.backlog.has_unsealed(), ..Unsealed::default() }
     }
 
     fn sealed(&mut self, id: BatchId, _: u64) {
-        self.inbox.seal(id);
+        self.backlog.seal(id);
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((arrived_at, acks)) = self.inbox.pop_due(below) {
-            self.session.record_delivery(arrived_at);
-            self.due.push((arrived_at, acks));
-        }
+        self.backlog.handle_acked(below);
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
@@ -474,19 +518,22 @@ impl Source for Mqtt {
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
-        if self.is_draining && self.is_open() && !self.inbox.owes_acks() {
-            self.close(cx);
-            self.phase = Phase::Closing { until: cx.now.mono + CLOSE_WAIT };
+        if self.is_draining {
+            self.is_committing = true;
+            self.continue_commit(cx);
         } else {
             cx.request(Action::Committed(Ok(())));
         }
     }
 
-    fn status(&self, _: Millis) -> SourceStatus {
-        let position = self.session.position();
+    fn status(&self, now: Millis) -> SourceStatus {
+        let position = match self.backlog.spooled_bytes() {
+            0 => self.session.position(),
+            bytes => format!("{}, {bytes} bytes spooled", self.session.position()),
+        };
         let gaps = Some(self.session.gaps());
         let durable_position = position.clone();
-        let is_behind = !self.is_open() || self.inbox.owes_acks() || self.inbox.has_waiting();
+        let is_behind = !self.is_open() || self.backlog.obstacle(now).is_some();
         let loss_meanwhile = is_behind.then(|| self.plan.loss_of_unread());
         SourceStatus { position, durable_position, gaps, loss_meanwhile, ..SourceStatus::default() }
     }

@@ -24,6 +24,8 @@ pub(super) enum BacklogCause {
     Disconnected,
     SlowDelivery,
     FullWindow,
+    FullSpool,
+    FailedSpool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +98,8 @@ impl OverflowRisk {
             BacklogCause::Disconnected => "the source was not connected",
             BacklogCause::SlowDelivery => "the source had to wait for Iggy",
             BacklogCause::FullWindow => "receive_maximum messages were unacknowledged",
+            BacklogCause::FullSpool => "the spool had reached max_spool_bytes",
+            BacklogCause::FailedSpool => "the spool could not be written",
         };
         Some(format!("messages from {from} to {to} may be missing, because {cause}, and {loss}"))
     }

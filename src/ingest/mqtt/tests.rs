@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::decode::Decoder;
-use super::io::Defect;
+use super::io::{Ack, Defect, SpoolEvent, SpoolRead, SpoolRequest};
 use super::*;
 use crate::config::parse_mqtt;
 use crate::fanout::producer::Producer;
@@ -28,10 +28,43 @@ struct Rig {
 
 impl Rig {
     fn new(keys: &str, saved: Option<&Checkpoint>) -> Rig {
+        Rig::with_spool(keys, saved, 0)
+    }
+
+    /// A source whose spool has this many bytes of an earlier run.
+    fn with_spool(keys: &str, saved: Option<&Checkpoint>, spooled: u64) -> Rig {
         let (plan, delivery) = parse_mqtt(&format!("{KEYS}{keys}")).unwrap();
         let source = Mqtt::new(plan, saved).unwrap();
         let producer = Producer::new(delivery);
-        Rig { source, producer, now: Now::default(), actions: Vec::new() }
+        let mut rig = Rig { source, producer, now: Now::default(), actions: Vec::new() };
+        rig.spool_event(SpoolEvent::Opened(Ok(spooled)));
+        rig
+    }
+
+    fn spool_event(&mut self, event: SpoolEvent) {
+        let event = SourceEvent::Worker(WorkerEvent::Spool(event));
+        self.call(|source, cx| source.handle_event(cx, event)).unwrap();
+    }
+
+    /// What the source has asked of the spool by the end of this turn. Other actions are kept.
+    fn spool_requests(&mut self) -> Vec<SpoolRequest> {
+        self.call(|source, cx| source.handle_timeout(cx)).unwrap();
+        let mut requests = Vec::new();
+        for action in std::mem::take(&mut self.actions) {
+            match action {
+                Action::Worker(WorkerRequest::Spool(request)) => requests.push(request),
+                other => self.actions.push(other),
+            }
+        }
+        requests
+    }
+
+    /// Iggy stores nothing for a tenth of a second. Returns the requests to the spool.
+    fn stall(&mut self) -> Vec<SpoolRequest> {
+        let mut requests = self.spool_requests();
+        self.now.mono = self.now.mono + Duration::from_millis(100);
+        requests.extend(self.spool_requests());
+        requests
     }
 
     fn call<T>(&mut self, call: impl FnOnce(&mut Mqtt, &mut SourceCtx<'_>) -> T) -> T {
@@ -333,7 +366,7 @@ fn a_message_whose_payload_was_not_read_is_acknowledged_only_under_the_policy_dr
             rig.receive(Incoming::Publish(Publish { topic, qos, defect, ..message(id, 0) }));
             let polled = rig.call(|source, cx| source.poll(cx));
             assert_eq!(matches!(polled, Err(SourceError::BadMessage(..))), is_held, "{keys}");
-            assert_eq!(rig.source.inbox.owes_acks(), keys == drops, "{keys}");
+            assert_eq!(rig.source.backlog.owes_acks(), keys == drops, "{keys}");
             assert_eq!(rig.producer.open_messages(), 0, "{keys}");
         }
     }
@@ -441,6 +474,76 @@ fn a_backlog_after_a_slow_delivery_or_a_full_window_is_reported() {
         rig.sent();
         rig.offer(1, message(2, 0));
         assert_eq!(rig.reason() == reason::POSSIBLE_DROPS, is_reported, "{keys} {seconds}");
+    }
+}
+
+/// The position and the entries of the only request, which is an append.
+fn appended(requests: &[SpoolRequest]) -> (u64, Bytes) {
+    let [SpoolRequest::Append(position, pieces)] = requests else { panic!("{requests:?}") };
+    let entries: Vec<u8> = pieces.concat();
+    (*position, entries.into())
+}
+
+#[test]
+fn the_spool_is_used_only_while_iggy_stalls_and_the_ack_follows_its_sync() {
+    let mut rig = subscribed("");
+    rig.offer(0, message(1, 0));
+    rig.source.acked(1);
+    assert_eq!((rig.stall(), rig.sent()), (vec![], vec![puback(1)]));
+    rig.offer(1, message(2, 0));
+    let (position, entries) = appended(&rig.stall());
+    assert_eq!(rig.sent(), []);
+    rig.spool_event(SpoolEvent::Appended(Ok(())));
+    assert_eq!(rig.sent(), [puback(2)]);
+    rig.source.acked(2);
+    assert_eq!(rig.spool_requests(), [SpoolRequest::Release(position + entries.len() as u64)]);
+    assert!(rig.offer(2, message(3, 0)));
+    assert_eq!((rig.spool_requests(), rig.sent()), (vec![], vec![]));
+    assert_eq!(rig.reason(), reason::RUNNING);
+}
+
+#[test]
+fn the_spool_of_an_earlier_run_is_delivered_before_newer_messages() {
+    let mut killed = subscribed("");
+    killed.offer(0, message(1, 0));
+    let (_, entries) = appended(&killed.stall());
+    let end = entries.len() as u64;
+    let mut rig = Rig::with_spool("", Some(&killed.source.checkpoint()), end);
+    rig.connect(true);
+    assert!(!rig.offer(0, message(2, 0)));
+    let requests = rig.spool_requests();
+    assert_eq!((&requests[0], appended(&requests[1..]).0), (&SpoolRequest::Read(0), end));
+    let read = SpoolRead { start: 0, end, entries, damaged_file: None };
+    rig.spool_event(SpoolEvent::Read(Ok(Box::new(read))));
+    for expected in [Polled::More, Polled::Seal] {
+        assert_eq!(rig.call(|source, cx| source.poll(cx)).unwrap(), expected);
+    }
+    assert_eq!(rig.producer.open_messages(), 2);
+}
+
+#[test]
+fn a_full_or_failing_spool_acknowledges_nothing_and_is_a_suspected_loss() {
+    for (keys, words) in [("max_spool_bytes = 10", "max_spool_bytes"), ("", "not be written")] {
+        let mut rig = subscribed(keys);
+        rig.offer(0, message(1, 0));
+        if !rig.stall().is_empty() {
+            rig.spool_event(SpoolEvent::Appended(Err("the disk is full".into())));
+        }
+        assert_eq!((rig.sent(), rig.reason()), (vec![], reason::POSSIBLE_DROPS));
+        assert!(rig.source.condition().1.contains(words), "{words}");
+        assert_eq!(rig.producer.outcomes.take_new_losses().len(), 1);
+        rig.source.acked(1);
+        assert_eq!(rig.sent(), [puback(1)]);
+    }
+}
+
+#[test]
+fn nothing_is_spooled_in_a_group_or_without_its_payload() {
+    let group = "[coordination]\netcd = ['http://127.0.0.1:1']\ngroup = 'g'\nmember = 'a'";
+    for (keys, defect) in [(group, None), ("", Some(Box::new(Defect::TooLarge(2 << 20))))] {
+        let mut rig = subscribed(keys);
+        rig.receive(Incoming::Publish(Publish { defect, ..message(1, 0) }));
+        assert_eq!((rig.stall(), rig.sent()), (vec![], vec![]));
     }
 }
 

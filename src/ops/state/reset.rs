@@ -22,6 +22,7 @@ use crate::ops::running_source::ConnectToDaemon;
 use crate::ops::statedir;
 use crate::os::clock::wall;
 use crate::state_dir::create_marker;
+use crate::state_dir::spool::list_spool_files;
 use crate::statefile::control::{ControlState, FactKind};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
 use crate::statefile::routed::RESET_SHARD;
@@ -50,6 +51,13 @@ pub(crate) enum ResetOutcome<'a> {
 
 pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, CommandError> {
     let mut plan = load(args.config)?;
+    let spool_files = list_spool_files(&plan.daemon.state_dir).unwrap_or_default();
+    if spool_files.iter().any(|(source, _)| *source == args.source) {
+        args.operator.inform(&format!(
+            "{}: a reset keeps the spool, because the broker no longer has its messages",
+            args.source
+        ));
+    }
     let written = match args.selection {
         Some(_) => None,
         None => store::written_direction(args.config, &plan, &args.source)?,

@@ -172,7 +172,10 @@ impl RoutedFeed {
         self.runner.answer_saved_commands(ctx);
         self.commit_upstream(ctx);
         self.update_stage(ctx);
-        if self.stage == RoutedStage::Running {
+        let is_backing_off = matches!(self.stage, RoutedStage::Backoff { .. });
+        if self.stage == RoutedStage::Running
+            || (is_backing_off && self.runner.source.input().has_local_backlog)
+        {
             self.run_source_step(ctx, SourceRunner::poll_source);
         }
         if !self.is_ended() {

@@ -317,7 +317,7 @@ fn kills_of_the_daemon_and_restarts_of_the_broker_lose_nothing() {
         let mut daemon = rig.start(ALL);
         for round in 0..4 {
             rig.broker.publish_numbers("a/1", round * 1000..round * 1000 + 500, 1);
-            // These are received, and never reach Iggy.
+            // These are received, and reach at most the spool.
             rig.proxy.pause();
             rig.broker.publish_numbers("a/1", round * 1000 + 500..round * 1000 + 1000, 1);
             source(&daemon, "pending batches", |it| it["routed"]["pending"]["batches"] != 0);
@@ -388,7 +388,7 @@ fn an_oversized_message_waits_at_the_broker_unless_the_policy_drops_it() {
 }
 
 #[test]
-fn a_message_without_a_destination_waits_at_the_broker() {
+fn a_message_without_a_destination_waits_for_one() {
     let rig = Rig::new("mqtt5");
     let keys = "subscriptions = [{ filter = 'a/#' }]\nrouting.default_stream = '<stream>'\n\
                 routing.rules = [{ topic = '{field.type}' }]\n";
@@ -438,6 +438,59 @@ fn without_iggy_the_memory_is_bounded_and_the_connection_lasts() {
     rig.expect_numbers(COUNT);
     assert!(rig.got("t").iter().all(|it| it.headers["mqtt.dup"].1 == [0]));
     daemon.assert_promised_memory(32 << 20, 60_000);
+}
+
+/// The number of files that the spool consists of.
+fn spool_files(rig: &Rig) -> usize {
+    let paths = fs::read_dir(rig.home.state_dir()).expect("listed").flatten().map(|it| it.path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "spool")).count()
+}
+
+/// Waits until a file of the spool has this text.
+fn wait_until_spooled(rig: &Rig, text: &str) {
+    eventually(limit(), text, || {
+        let files = fs::read_dir(rig.home.state_dir()).expect("listed").flatten();
+        let mut contents = files.filter_map(|file| fs::read(file.path()).ok());
+        when(contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text)))
+    });
+}
+
+#[test]
+fn the_spool_outlasts_an_outage_a_kill_and_a_reset_and_needs_no_broker() {
+    for protocol in PROTOCOLS {
+        let mut rig = Rig::new(protocol);
+        let daemon = rig.start(ALL);
+        rig.proxy.pause();
+        rig.broker.publish_numbers("a/1", 0..3000, 200);
+        rig.broker.publish("a/1", "the last one");
+        wait_until_spooled(&rig, "the last one");
+        daemon.kill();
+        rig.broker.kill();
+        rig.proxy.cut();
+        rig.proxy.resume();
+        let config = rig.home.config_file().display().to_string();
+        let (code, out, err) =
+            rig.home.run(&["state", "reset", "--source", "m", "--yes", "--config", &config]);
+        assert!(code == 0 && (out + &err).contains("keeps the spool"), "{err}");
+        let _daemon = Daemon::start_written(&rig.home, &[]);
+        let all = rig.payloads_until("t", "the last one");
+        let mut seen = BTreeSet::new();
+        let numbers = all.iter().filter_map(|it| it.parse::<u32>().ok());
+        assert!(numbers.filter(|it| seen.insert(*it)).eq(0..3000), "{} numbers", seen.len());
+        eventually(limit(), "an empty spool", || when(spool_files(&rig) == 0));
+    }
+}
+
+#[test]
+fn a_full_spool_is_a_suspected_loss_and_keeps_the_order() {
+    let rig = Rig::new("mqtt311");
+    let daemon = rig.start(&format!("{ALL}max_spool_bytes = '64KiB'"));
+    rig.proxy.pause();
+    rig.broker.publish_numbers("a/1", 0..2000, 100);
+    source(&daemon, "a suspected loss", |it| it["losses"][0]["kind"] == "suspected");
+    daemon.says("max_spool_bytes");
+    rig.proxy.resume();
+    rig.expect_numbers(2000);
 }
 
 #[test]
