@@ -4,7 +4,9 @@
 //! To find cycles, it builds a graph in which topics are nodes and `include` entries are edges.
 //! Clusters that share an address count as one. Entries are added in the order of the file, and an
 //! entry that closes a cycle of any length is refused, because messages would be copied around that
-//! cycle for ever.
+//! cycle for ever. The module `routed` adds the edges of routed mirrors.
+
+mod routed;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +14,6 @@ use std::sync::Arc;
 use super::OnBadRecord;
 use super::clusters::{DeclaredClusters, canonical_address};
 use super::reader::{Document, FindingText, words};
-use super::rules::RuleOrigin;
 use super::sources::iggy::Edge;
 use super::sources::{DeclaredSources, LocatedRouted, SourcePlan};
 use crate::batch::TopicName;
@@ -47,7 +48,7 @@ pub(super) fn check(
         written.insert(to, index);
         graph.add(from, to, index);
     }
-    refuse_routed_circles(doc, &graph, &sources.routed, &identity);
+    routed::refuse_loops(doc, &graph, &sources.routed, &identity);
     for LocatedRouted { plan, path, at } in &mut sources.routed {
         let reads =
             plan.mirror().filter(|it| identity(&it.from.key) == identity(&plan.delivery.to.key));
@@ -171,68 +172,6 @@ impl<'e> Graph<'e> {
         }
         None
     }
-}
-
-/// Refuses a routed mirror whose messages come back to a topic that it reads.
-fn refuse_routed_circles(
-    doc: &Document<'_>,
-    mirrors: &Graph<'_>,
-    routed: &[LocatedRouted],
-    identity: &impl Fn(&str) -> usize,
-) {
-    let mut read_topics: Vec<ClusterTopic<'_>> = mirrors.next.keys().copied().collect();
-    for plan in routed.iter().filter_map(|source| source.plan.mirror()) {
-        read_topics.extend(plan.topics.iter().map(|it| (identity(&plan.from.key), &it.upstream)));
-    }
-    read_topics.sort();
-    let destinations: Vec<_> =
-        routed.iter().map(|it| possible_destinations(it, &read_topics, identity)).collect();
-    let mut graph = Graph { next: mirrors.next.clone() };
-    for (source, destinations) in routed.iter().zip(&destinations) {
-        let Some(plan) = source.plan.mirror() else { continue };
-        let (from, to) = (identity(&plan.from.key), identity(&source.plan.delivery.to.key));
-        let reads = || plan.topics.iter().map(|topic| (from, &topic.upstream));
-        let returns = destinations.iter().find_map(|name| {
-            Some((name, reads().find(|read| graph.path((to, name), *read).is_some())?.1))
-        });
-        if let Some((name, read)) = returns {
-            let said = words(
-                format!("messages that go to {name} come back to {read}, which the source reads"),
-                "destinations from which no message returns: messages would be copied in an \
-                 endless loop",
-                "choose another cluster in to, or another destination",
-            );
-            doc.fail(source.at, source.path.clone(), said);
-            continue;
-        }
-        for read in reads() {
-            destinations.iter().for_each(|name| graph.add(read, (to, name), usize::MAX));
-        }
-    }
-}
-
-/// The destinations that a source names, and those of `read_topics` that it can name after a value.
-/// The topics that it reads itself are left out, because admission refuses them.
-fn possible_destinations(
-    source: &LocatedRouted,
-    read_topics: &[ClusterTopic<'_>],
-    identity: &impl Fn(&str) -> usize,
-) -> Vec<TopicName> {
-    let delivery = &source.plan.delivery;
-    let cluster = identity(&delivery.to.key);
-    let local_mirror = source.plan.mirror().filter(|it| identity(&it.from.key) == cluster);
-    let mut destinations = delivery.literals();
-    for &(_, to) in read_topics.iter().filter(|(at, _)| *at == cluster) {
-        let is_own = local_mirror.is_some_and(|it| it.topics.iter().any(|it| it.upstream == *to));
-        let is_admitted = delivery.routing.admission.admits(&to.stream, &to.topic);
-        // Earlier releases accept a routing column beside any other source.
-        let mut open = delivery.rules.open_destinations();
-        let can_name = open.any(|(origin, it)| origin != RuleOrigin::Columns && it.can_name(to));
-        if can_name && is_admitted && !is_own {
-            destinations.push(to.clone());
-        }
-    }
-    destinations
 }
 
 fn onto_itself(edge: &Edge) -> FindingText {

@@ -20,7 +20,7 @@ use crate::config::rules::read::has_rules;
 use crate::config::transforms::route_table;
 use crate::config::{
     ClusterPlan, DeliveryPlan, InitialOffset, KeyEncoding, OnHistoryChanged, OnMissingUpstream,
-    OnOffsetExpired, TopicPlan,
+    OnOffsetExpired, TopicPlan, same_address,
 };
 
 /// The kind that status and the state files show, which tells it from an exactly-once mirror.
@@ -95,6 +95,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let from = from?.1?;
     let topics = topics?;
     delivery.own_key = Some(KeyEncoding::KeyU32);
+    let keeps_topics = keeps_topics && !routes_in_place(section, &from, &delivery, &topics);
     if keeps_topics {
         add_destinations(section, &mut delivery, &topics);
     }
@@ -115,6 +116,26 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         on_missing_upstream,
     };
     Some((delivery, SourcePlan::RoutedMirror(Arc::new(plan))))
+}
+
+/// Whether the copy of each topic would be that topic itself, and the file gives every message
+/// another place: it has a rule without a condition, or a policy for messages that match no rule.
+/// Such a source has no copies, so `on_missing_destination` applies to what its rules leave over.
+fn routes_in_place(
+    section: &Section<'_>,
+    from: &ClusterPlan,
+    delivery: &DeliveryPlan,
+    topics: &[TopicPlan],
+) -> bool {
+    let is_target =
+        |address: &String| delivery.to.addresses.iter().any(|it| same_address(it, address));
+    let is_one_cluster = from.addresses.iter().any(is_target);
+    let admission = section.table_or_empty("routing").table_or_empty("admission");
+    let has_policy = has_rules(section) && admission.has("on_missing_destination");
+    let has_last_rule = delivery.rules.written().iter().any(|rule| rule.conditions.is_empty());
+    is_one_cluster
+        && topics.iter().all(|topic| topic.upstream == topic.downstream)
+        && (has_last_rule || has_policy)
 }
 
 /// `None` if there is such a key. The others are not read then, or it would be unknown as well.

@@ -59,3 +59,79 @@ fn no_message_may_return_to_a_topic_that_the_source_reads() {
     let mut delivery = (*parse(&format!("to = 'a'\n{ONE}{ROUTE}")).unwrap().delivery).clone();
     assert!(delivery.extend_mapping(br#"{"w": "t"}"#).unwrap_err().contains("s/t"));
 }
+
+/// A plain mirror that copies `b`'s topic `s/<topic>` to `a`'s topic `s/t`.
+fn back_from(topic: &str) -> String {
+    format!(
+        "[sources.back]\nkind = 'iggy'\nfrom = 'b'\nto = 'a'\n\
+         include = [{{ stream = 's', topic = '{topic}', to_topic = 't' }}]\n"
+    )
+}
+
+#[test]
+fn inside_one_cluster_a_rule_for_every_message_replaces_the_copy() {
+    for keys in [
+        "routing.rules = [{ stream = 'o', topic = '{header.type}' }]",
+        "routing.rules = [{ stream = 's', topic = '{header.type}' }]",
+        "routing.rules = [{ stream = 'o', topic = 'x' }]",
+        "routing.rules = [{ when = { 'field.k' = 'v' }, stream = 'o', topic = 'x' }]\n\
+         routing.admission.on_missing_destination = 'drop'",
+    ] {
+        let plan = parse(&format!("to = 'same'\n{ONE}{keys}")).unwrap();
+        assert!(!plan.mirror().unwrap().keeps_topics, "{keys}");
+        assert!(!plan.delivery.routing.admission.admits("s", "t"), "{keys}");
+        let plan = parse(&format!("to = 'b'\n{ONE}{keys}")).unwrap();
+        assert!(plan.mirror().unwrap().keeps_topics, "{keys}");
+    }
+}
+
+#[test]
+fn a_way_back_that_no_message_can_take_is_no_loop() {
+    let two = "include = [{ stream = 's', topic = 't' }, { stream = 's', topic = 'u' }]\n";
+    let rules = |rules: &str| format!("routing.rules = [{rules}]\n");
+    for keys in [
+        format!("to = 'a'\n{ONE}{}", rules("{ when.topic = 't', stream = 'o', topic = 'x' }")),
+        format!("to = 'b'\n{ONE}{}{}", rules("{ stream = 'o', topic = 'x' }"), back_from("t")),
+        format!(
+            "to = 'b'\n{ONE}{}{}",
+            rules("{ stream = 's', topic = '{topic}2' }"),
+            back_from("u2")
+        ),
+        format!("to = 'b'\n{two}routing = {{}}\n{}", back_from("u")),
+        format!(
+            "to = 'a'\n{ONE}{ROUTE}routing.admission = {{ mode = 'allowlist', allowlist = \
+             [{{ stream = 's', topic = 't' }}, {{ stream = 's', topic = 'u' }}] }}"
+        ),
+    ] {
+        assert_eq!(parse(&keys).err(), None, "{keys}");
+    }
+}
+
+#[test]
+fn a_loop_through_rules_is_refused_with_its_remedy() {
+    let (unmatched, named) = ("default_stream and default_topic", "or another destination");
+    let letters = "routing.admission = { on_admission_failure = 'dead_letter', dead_letter = \
+                   { stream = 's', topic = 't' } }";
+    for (to, rule, rest, remedy) in [
+        ("a", "when = { 'field.k' = 'v' }, stream = 'o', topic = 'x'", String::new(), unmatched),
+        ("a", "when.topic = 'u', stream = 'o', topic = 'x'", String::new(), unmatched),
+        ("a", "stream = 's', topic = 't'", String::new(), named),
+        ("a", "stream = 'o', topic = 'x'", letters.to_owned(), named),
+        ("b", "stream = 'o', topic = '{header.type}'", back_from("t"), unmatched),
+        ("b", "stream = 's', topic = '{header.type}'", back_from("u"), named),
+        ("b", "stream = 's', topic = '{topic}2'", back_from("t2"), named),
+    ] {
+        let keys = format!("to = '{to}'\n{ONE}routing.rules = [{{ {rule} }}]\n{rest}");
+        let error = parse(&keys).unwrap_err();
+        assert!(error.contains("endless loop") && error.contains(remedy), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn a_source_does_not_feed_its_own_other_topic() {
+    let include = "include = [{ stream = 's', topic = 't', to_topic = 'u' }, { stream = 's', \
+                   topic = 'u', to_topic = 'v' }]";
+    let error = parse(&format!("to = 'a'\n{include}\nrouting = {{}}")).unwrap_err();
+    assert!(error.contains("read s/u with a source of its own"), "{error}");
+    assert!(!error.contains("endless loop"), "{error}");
+}
