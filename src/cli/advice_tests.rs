@@ -81,6 +81,11 @@ fn configurations() -> Vec<toml::Table> {
             Some((source, _)) => format!("{source}stream = 's'\ntopic = 't'"),
             None => text,
         };
+        // The destination of a subscription takes the place of the rules.
+        let text = match text.split_once("[[sources.sensors.routing.rules]]") {
+            Some((source, _)) => source.replace("{ filter", "{ stream = 's', topic = 't', filter"),
+            None => text,
+        };
         let starter: toml::Table = text.parse().unwrap();
         let mut routings = vec![ROUTE.to_owned(), format!("{ROUTE}\n{FULL}")];
         routings

@@ -30,8 +30,8 @@ pub(super) enum ConfigCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
-    /// The kind of the source. You can also type mirror for iggy, capture for postgres_cdc, and
-    /// webhook for http
+    /// The kind of the source, or outbox for a capture of an outbox table. You can also type mirror
+    /// for iggy, capture for postgres_cdc, and webhook for http
     #[arg(long, value_parser = kind_parser(), ignore_case = true)]
     kind: String,
     /// The file to create, or - for standard output; an existing file is never replaced
@@ -50,7 +50,7 @@ pub(super) struct ShowConfigArgs {
 }
 
 fn kind_parser() -> PossibleValuesParser {
-    PossibleValuesParser::new(describe::kinds().map(|kind| {
+    PossibleValuesParser::new(describe::starter_names().map(|kind| {
         let synonyms = describe::KIND_SYNONYMS.iter().filter(|pair| pair.1 == kind);
         PossibleValue::new(kind).aliases(synonyms.map(|pair| pair.0))
     }))

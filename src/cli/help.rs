@@ -40,6 +40,7 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         &[
             ("Mirror topics from one Iggy cluster to another", "config init --kind mirror"),
             ("Capture the changes of Postgres tables", "config init --kind postgres_cdc"),
+            ("Publish the events of an outbox table", "config init --kind outbox"),
         ],
     ),
     (

@@ -67,6 +67,21 @@ fn the_starter_file_of_every_kind_passes_check() {
 }
 
 #[test]
+fn the_starter_file_of_an_outbox_passes_check_also_with_its_commented_rule() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    output(dir, "config init --kind outbox");
+    assert_eq!(output(dir, "check --offline"), "tidegate.toml: ok\n");
+    let mut text = std::fs::read_to_string(dir.join("tidegate.toml")).unwrap();
+    for start in ["[[sources", "when = ", "dead_letter = true"] {
+        text = text.replace(&format!("# {start}"), start);
+    }
+    assert_eq!(as_json(&text)["sources"]["outbox"]["routing"]["rules"][0]["dead_letter"], true);
+    std::fs::write(dir.join("tidegate.toml"), text).unwrap();
+    assert_eq!(output(dir, "check --offline"), "tidegate.toml: ok\n");
+}
+
+#[test]
 fn init_takes_the_words_of_the_manual_and_a_file_is_told_their_kind() {
     let dir = tempfile::tempdir().unwrap();
     for (word, kind) in [("Mirror", "iggy"), ("capture", "postgres_cdc"), ("webhook", "http")] {

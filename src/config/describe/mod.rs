@@ -74,9 +74,14 @@ pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
     sources::templates().map(|(kind, _)| kind)
 }
 
-/// A commented configuration with one source of this kind.
+/// Every value of `config init --kind`.
+pub(crate) fn starter_names() -> impl Iterator<Item = &'static str> {
+    kinds().chain(sources::USES.map(|(name, _)| name))
+}
+
+/// A commented configuration with one source. `kind` is one of [`starter_names`].
 pub(crate) fn starter(kind: &str, state_dir: &str) -> Option<String> {
-    let (_, source) = sources::templates().find(|(name, _)| *name == kind)?;
+    let (_, source) = sources::templates().chain(sources::USES).find(|(name, _)| *name == kind)?;
     let common = include_str!("../sources/templates/common.toml");
     Some(format!(
         "{}\n{source}",

@@ -233,7 +233,7 @@ fn the_described_defaults_are_those_that_the_readers_apply() {
 
 #[test]
 fn with_its_secrets_put_back_the_output_loads_to_the_same_plan() {
-    let starters = kinds().map(|kind| starter(kind, "/s").unwrap());
+    let starters = super::starter_names().map(|kind| starter(kind, "/s").unwrap());
     for text in starters.chain([EVERY_TABLE.to_owned()]) {
         let shown = show(&text).toml();
         let path = if text == EVERY_TABLE { "path = \"/hunter2x" } else { "path = \"/events" };

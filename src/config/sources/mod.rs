@@ -62,6 +62,9 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
     ("plugin", Some(plugin::read), include_str!("templates/plugin.toml")),
 ];
 
+/// The starter files for a use of a kind, each with its name in `config init --kind`.
+pub(super) const USES: [(&str, &str); 1] = [("outbox", include_str!("templates/outbox.toml"))];
+
 /// The words of the manual for some kinds, each with the value of `kind` that it stands for.
 pub(crate) const KIND_SYNONYMS: &[(&str, &str)] = &[
     ("mirror", "iggy"),

@@ -71,7 +71,11 @@ fn a_row_follows_the_present_routing_or_stays() {
 #[test]
 fn an_mqtt_message_follows_its_subscription_before_its_source() {
     let text = describe::starter("mqtt", "/s").unwrap();
-    let text = text.replace("subscriptions = [", "stream = 's'\ntopic = 't'\nsubscriptions = [");
+    let (source, _) = text.split_once("subscriptions = [").unwrap();
+    let text = format!(
+        "{source}stream = 's'\ntopic = 't'\n\
+         subscriptions = [{{ filter = 'alarms/#', stream = 'sensors', topic = 'alarms' }}]"
+    );
     let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap_or_else(|it| panic!("{it}"));
     for (topic, expected) in [("alarms/door", "sensors/alarms"), ("other", "s/t")] {
         let mut headers = Vec::new();

@@ -137,7 +137,8 @@ fn mirror_a_cluster() {
 fn route_a_postgres_table() {
     let Some((mut reader, mut page)) = with_capture("route_a_postgres_table") else { return };
     let signup = arrived(&reader, "shop", "signup", 1).remove(0).payload;
-    assert_eq!(signup["data"], json!({"id": 1, "user_id": "u7", "body": {"plan": "free"}}));
+    let row = json!({"id": 1, "event_type": "signup", "user_id": "u7", "body": {"plan": "free"}});
+    assert_eq!(signup["data"], row);
     let mut login = arrived(&reader, "shop", "login", 1).remove(0).payload;
     reader.shell("tidegate status --config tidegate.toml --wait-caught-up --timeout 2m");
     let example: Value = serde_json::from_str(&page.take("Messages").text).expect("JSON");

@@ -1,8 +1,10 @@
 //! The guides to the transactional outbox and to polling, which has the polled outbox.
 
+use std::fs;
+
 use serde_json::json;
 
-use super::{Page, RUN, Reader, arrived, reference, with_postgres};
+use super::{Page, RUN, Reader, arrived, is_running, reference, with_postgres};
 use crate::support::{eventually, stage::limit, when};
 
 #[track_caller]
@@ -19,6 +21,7 @@ fn publish_by_a_captured_table_and_by_logical_message() {
     assert_event(&reader, "orders", "placed");
     assert_eq!(arrived(&reader, "shop", "customers", 1)[0].payload, json!({"user": 3}));
     assert_eq!(arrived(&reader, "shop", "orders.large", 1)[0].payload, json!({"total": 5000}));
+    assert_eq!(arrived(&reader, "shop", "dead", 1)[0].text("event_type"), "debug.trace");
     reader.stop();
 
     let heading = "An outbox of logical messages";
@@ -28,6 +31,32 @@ fn publish_by_a_captured_table_and_by_logical_message() {
     reader.shell("tidegate status emitted --config tidegate.toml --wait-caught-up --timeout 1m");
     reader.follow(&mut page, heading, 1);
     assert_eq!(arrived(&reader, "shop", "payments", 1)[0].raw, br#"{"order": 7, "due": 19.90}"#);
+    reader.stop();
+}
+
+#[test]
+fn the_starter_file_of_an_outbox_runs_without_accepting_a_risk() {
+    let Some(mut reader) = with_postgres("the_starter_file_of_an_outbox") else { return };
+    reader.follow(&mut Page::open("guides/outbox"), "Capture a table", 2);
+    reader.sql("ALTER PUBLICATION tidegate_captured RENAME TO tidegate_outbox");
+    let starter = reader.shell("tidegate config init --kind outbox --output -");
+    assert!(!starter.contains("accept_risks"), "{starter}");
+    // Its comments name addresses that are not the test's.
+    let starter = starter.replace("# password = ", "password = ");
+    let lines = starter.lines().filter(|line| !line.starts_with('#'));
+    let file = Vec::from_iter(lines).join("\n").replace("\".\"", "\"state\"");
+    fs::write(reader.home.config_file(), reader.localize(&file)).expect("a file");
+    reader.shell(&format!(
+        "install -d -m 0700 state\nexport SHOP_PASSWORD=secret\ntidegate check\n{RUN}"
+    ));
+    reader.source("a stream", is_running);
+    reader.sql(
+        "SET ROLE app; INSERT INTO outbox (aggregate, aggregate_id, event_type, payload) VALUES \
+         (repeat('x', 300), '6', 'misnamed', '{}'), ('orders', '7', 'placed', '{\"order\": 7}'); \
+         DELETE FROM outbox",
+    );
+    assert_event(&reader, "orders", "placed");
+    assert_eq!(arrived(&reader, "shop", "dead", 1)[0].text("event_type"), "misnamed");
     reader.stop();
 }
 

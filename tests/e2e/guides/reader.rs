@@ -3,6 +3,7 @@
 //! | block | action |
 //! |---|---|
 //! | `toml` | saved under the name in its first line, or else appended to the last file |
+//! | `toml` | if the last file has its first table already, it replaces the file from there on |
 //! | `sql` | run by psql as the superuser, in the database of the last `\connect` |
 //! | `sh` | run by bash, and must succeed; a last line `tidegate run …` keeps running |
 //! | `sh` | if it is one line `tidegate gateway …`, that keeps running too |
@@ -105,14 +106,20 @@ impl Reader {
         self.places.addresses.insert(shown, own.to_string());
     }
 
+    /// The text with the test's own addresses and directories in place of a guide's.
+    #[track_caller]
+    pub fn localize(&self, text: &str) -> String {
+        let local = self.places.localize(text);
+        local.unwrap_or_else(|it| panic!("{it:?} could leave the test:\n{text}"))
+    }
+
     /// Follows the next `count` blocks, which must be in this section. Returns the last output.
     #[track_caller]
     pub fn follow(&mut self, page: &mut Page, heading: &str, count: usize) -> String {
         let mut output = String::new();
         for _ in 0..count {
             let block = page.take(heading);
-            let text = self.places.localize(&block.text);
-            let text = text.unwrap_or_else(|it| panic!("{it:?} could leave the test: {block:#?}"));
+            let text = self.localize(&block.text);
             output = match (block.language.as_str(), page.take_output()) {
                 ("toml", None) => self.save(&text),
                 ("sql", None) => self.sql(&text),
@@ -142,6 +149,10 @@ impl Reader {
         match text.lines().next().and_then(|line| line.strip_prefix("# ")) {
             Some(name) => self.config = self.home.path().join(name),
             None => whole = fs::read_to_string(&self.config).expect("an earlier block"),
+        }
+        let table = text.lines().next().filter(|it| it.starts_with('[') && !it.starts_with("[["));
+        if let Some(at) = table.and_then(|header| whole.find(&format!("\n{header}\n"))) {
+            whole.truncate(at + 1);
         }
         whole.push_str(text);
         let config = toml::Value::Table(whole.parse().expect("TOML"));
