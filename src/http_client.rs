@@ -109,7 +109,7 @@ pub(crate) fn config_with_roots(timeout: Duration, roots: &[CertificateDer<'_>])
     let roots = roots.iter().map(|der| Certificate::from_der(der).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        .unversioned_rustls_crypto_provider(crate::net::tls::crypto_provider());
     Agent::config_builder()
         .tls_config(tls.build())
         .timeout_global(Some(timeout))

@@ -24,6 +24,7 @@ pub use crate::net::error::Place;
 pub use crate::net::pg::conn::{PgConn, PgConnSpec};
 pub use crate::net::pg::link::{PgLink, PgLinkError};
 pub use crate::net::resolve::{Resolver, ResolverThread};
+pub use crate::net::tls::crypto_provider;
 pub use crate::ops::statedir::StateDir;
 pub use crate::os::allocator::Allocator;
 pub use crate::os::child::send_signal;

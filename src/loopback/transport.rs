@@ -43,10 +43,9 @@ pub(super) fn tls_config(chain: &str, key: &str) -> io::Result<Arc<ServerConfig>
     let chain = chain.ok_or_else(|| invalid("no PEM certificate".into()))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| invalid("no unencrypted PEM private key".into()))?;
-    let config =
-        ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
+    let config = ServerConfig::builder_with_provider(crate::net::tls::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
     config.map(Arc::new).map_err(|error| {
         invalid(format!("no usable pair: {}", describe_identity(&error, TlsPeer::Client)))
     })

@@ -109,7 +109,7 @@ fn log_in(pg: &Postgres, config: StartupConfig, ca: Option<&str>) -> Result<Sess
 fn handshake(mut socket: TcpStream, ca: &str) -> (Box<dyn Pipe>, Option<Vec<u8>>) {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("PEM")).expect("a root");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tidegate::internals::crypto_provider();
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

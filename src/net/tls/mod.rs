@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -36,6 +36,12 @@ const FILE_LIMIT: u64 = 16 << 20;
 
 /// Certificates of the host, read once per process.
 static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = OnceLock::new();
+
+/// The algorithms of every TLS connection. They include no post-quantum key exchange.
+#[expect(deprecated, reason = "rustls prefers aws-lc, a large C library that lengthens the build")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// How much of the server's identity is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +110,7 @@ impl Trust {
     /// Reads the files. The certificates in the file `further` count next to the host's, if it can
     /// be read.
     pub fn new(wish: &TlsOptions<'_>, further: Option<&Path>) -> Result<Trust, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let verifier = Arc::new(Verifier::new(wish, further, &provider)?);
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

@@ -36,7 +36,7 @@ fn serving(chain: Vec<Vec<u8>>, key: &KeyPair, ca_pem: String) -> Server {
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let key = ring::sign::any_supported_type(&key.into()).unwrap();
     let certified = CertifiedKey::new(chain.into_iter().map(Into::into).collect(), key);
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

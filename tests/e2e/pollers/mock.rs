@@ -60,8 +60,7 @@ impl Drop for Mock {
 fn server_config(leaf: &Leaf) -> Arc<ServerConfig> {
     let chain = vec![CertificateDer::from_pem_slice(leaf.certificate_pem.as_bytes()).expect("PEM")];
     let key = PrivateKeyDer::from_pem_slice(leaf.key_pem.as_bytes()).expect("PEM");
-    let builder =
-        ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let builder = ServerConfig::builder_with_provider(tidegate::internals::crypto_provider());
     let builder = builder.with_safe_default_protocol_versions().expect("versions");
     Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).expect("a pair"))
 }
