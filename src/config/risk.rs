@@ -19,6 +19,8 @@ pub(crate) enum Risk {
     ForeignSlot,
     /// A captured DELETE or UPDATE can lack a column that routing reads.
     RoutingIdentity,
+    /// Routing reads a field of the new row in a DELETE, which has only an old row.
+    UnroutedDelete,
     /// A capture has another publication while rows may still be repeated under their ids.
     PublicationChanged,
     /// Row security hides rows from a poller, whose cursor then passes them.
@@ -63,6 +65,7 @@ const CODES: &[(&str, Risk)] = &[
     ("invalid_text", Risk::InvalidText),
     ("foreign_slot", Risk::ForeignSlot),
     ("routing_identity", Risk::RoutingIdentity),
+    ("unrouted_delete", Risk::UnroutedDelete),
     ("publication_changed", Risk::PublicationChanged),
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),

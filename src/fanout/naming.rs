@@ -15,22 +15,32 @@ const MAX_SHOWN_CHARS: usize = 64;
 /// Turns a value's text into a name. `None`: the value counts as NULL.
 pub(crate) type NameConversion = fn(&[u8]) -> Option<Vec<u8>>;
 
+/// Turns a value's text into a JSON array. `None`: the value is not an array.
+pub(crate) type ArrayConversion = fn(&[u8]) -> Option<Vec<u8>>;
+
 /// A column that a rule names.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RoutingColumn {
     pub index: usize,
     conversion: Option<NameConversion>,
+    pub array_conversion: Option<ArrayConversion>,
 }
 
 impl RoutingColumn {
     pub fn new(index: usize) -> RoutingColumn {
-        RoutingColumn { index, conversion: None }
+        RoutingColumn { index, conversion: None, array_conversion: None }
     }
 
     /// Whether its text is used as it is.
     #[inline]
     pub fn is_plain(self) -> bool {
-        self.conversion.is_none()
+        self.conversion.is_none() && self.array_conversion.is_none()
+    }
+
+    /// The column's value in this row as JSON, if it is an array.
+    pub fn array_in(self, row: &dyn Columns) -> Option<Vec<u8>> {
+        let convert = self.array_conversion?;
+        convert(row.text(self.index)?)
     }
 
     /// The column's value in this row, as conditions and templates see it.

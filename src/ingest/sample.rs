@@ -159,7 +159,12 @@ pub(crate) fn explain_row(
     let names = Vec::from_iter(columns.iter().map(|it| (it.name.as_str(), it.is_key)));
     let route = batch.bind_table_route(&table.schema, &table.name, &names);
     let route = route.map_err(|why| why.to_string())?;
-    let mut route = route.with_name_conversions(|at| naming::conversion(columns[at].type_oid));
+    let mut route = route
+        .with_name_conversions(|at| naming::conversion(columns[at].type_oid))
+        .with_array_conversions(|at| {
+            let type_oid = columns[at].type_oid;
+            naming::array_conversion(type_oid, type_oid.into())
+        });
     if row.op == Op::Delete && plan.routes_deletes_by_old_row() {
         route = batch.route_like(&route, message_of(inserted)).unwrap_or(route);
     }

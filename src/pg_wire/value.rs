@@ -113,6 +113,12 @@ impl Form {
         self.codec == Codec::Opaque
     }
 
+    /// The type of the elements, if values are written as arrays.
+    pub(crate) fn element(self) -> Option<u32> {
+        let Codec::Array(element) = self.codec else { return None };
+        Some(element)
+    }
+
     /// Whether the value has text that is not UTF-8, and so cannot be written as JSON unchanged.
     pub(crate) fn has_invalid_text(self, value: Column<'_>) -> bool {
         let is_text = |kind: Codec| matches!(kind, Codec::Text | Codec::Json | Codec::Jsonb);

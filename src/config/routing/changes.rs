@@ -1,10 +1,12 @@
 //! Reads the keys with which a capture says which row a change belongs to, `row_headers` and
-//! `routing.on_truncate`. It also warns of transforms that send a DELETE to another place than its
-//! row, or that remove the row's key from it.
+//! `routing.on_truncate`. It refuses routing that sends a DELETE to another place than its row, and
+//! warns of transforms that remove the row's key from it.
 
 use crate::config::reader::{Section, words};
+use crate::config::risk::{AcceptedRisks, Risk};
 use crate::config::rules::lint::separates_changes;
 use crate::config::rules::read::rule_tables;
+use crate::config::rules::{RoutingValue, Rule};
 use crate::config::{
     AvroType, DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, OnRowMoved, Operations,
     PayloadEncoding, Selector, Transform,
@@ -102,16 +104,23 @@ fn check_route(
     envelope: &EnvelopePlan,
     has_row_headers: bool,
 ) -> Vec<String> {
-    let check = DeleteCheck { plan, envelope, has_row_headers };
+    let check = DeleteCheck { section, plan, envelope, has_row_headers };
     let route = section.table_or_empty("transforms").table_or_empty("route");
     let of_rules = |unwrapped: &[&str]| {
         let mut checked = Vec::new();
         let mut columns = Vec::new();
+        let mut are_deletes_taken = false;
         for (rule, table) in plan.rules.written().iter().zip(rule_tables(section)) {
+            let matches = matches_deletes(rule);
+            let reader = match are_deletes_taken || matches == Some(false) {
+                true => Reader::RuleWithoutDeletes,
+                false => Reader::Rule,
+            };
+            are_deletes_taken |= matches == Some(true);
             for selector in rule.values().filter_map(|value| value.name.selector()) {
-                if !checked.contains(&selector) {
-                    checked.push(selector);
-                    columns.extend(check.column_of(&table, unwrapped, selector, false));
+                if !checked.contains(&(selector, reader)) {
+                    checked.push((selector, reader));
+                    columns.extend(check.column_of(&table, unwrapped, selector, reader));
                 }
             }
         }
@@ -130,21 +139,45 @@ fn check_route(
             _ => {}
         }
         for selector in transform.selectors().into_iter().flatten() {
-            let only_gives_key = plan.route().is_none();
-            columns.extend(check.column_of(&route, &unwrapped, selector, only_gives_key));
+            let reader = if plan.route().is_some() { Reader::Route } else { Reader::KeyOnly };
+            columns.extend(check.column_of(&route, &unwrapped, selector, reader));
         }
     }
     columns
 }
 
+/// Whether the rule matches every DELETE, or none. `None` if that depends on more than `op`.
+fn matches_deletes(rule: &Rule) -> Option<bool> {
+    let mut of_op = rule.conditions.iter().filter(|it| *it.value.name == RoutingValue::Op);
+    if of_op.any(|it| !it.holds_for("DELETE")) {
+        return Some(false);
+    }
+    let mut names = rule.name_values();
+    let is_certain = rule.conditions.iter().all(|it| *it.value.name == RoutingValue::Op)
+        && names.all(|it| *it.name == RoutingValue::Op || it.name.of_table("", "").is_some());
+    is_certain.then_some(true)
+}
+
+/// The part of the routing that reads a field or a header.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    Rule,
+    /// A rule that no DELETE can match or reach.
+    RuleWithoutDeletes,
+    Route,
+    /// A `route` transform that only sets a partition key.
+    KeyOnly,
+}
+
 /// The settings that decide where a capture's DELETE goes.
-struct DeleteCheck<'p> {
+struct DeleteCheck<'p, 's> {
+    section: &'p Section<'s>,
     plan: &'p DeliveryPlan,
     envelope: &'p EnvelopePlan,
     has_row_headers: bool,
 }
 
-impl DeleteCheck<'_> {
+impl DeleteCheck<'_, '_> {
     /// The column that `selector` reads, if it reads one, in a payload that was `unwrapped` along
     /// this path. If a DELETE would miss its row's place, that is a finding at `table`.
     fn column_of(
@@ -152,10 +185,9 @@ impl DeleteCheck<'_> {
         table: &Section<'_>,
         unwrapped: &[&str],
         selector: &Selector,
-        only_gives_key: bool,
+        reader: Reader,
     ) -> Option<String> {
-        let DeleteCheck { plan, envelope, has_row_headers } = *self;
-        let can_route_by_old_row = plan.can_route_by_old_row(has_row_headers);
+        let DeleteCheck { plan, envelope, .. } = *self;
         let deletes_old = plan.on_row_moved == OnRowMoved::DeleteOld;
         let [new, old] = row_fields(plan.dialect);
         let expected = "one place for all changes of a row";
@@ -180,14 +212,9 @@ impl DeleteCheck<'_> {
                 return Some(column.to_owned());
             }
             [field, column, ..] if is_record && field == new => {
-                let seen = format!("a DELETE has no {selector}, and so misses its row's place");
-                let advice = match (plan.splits(), can_route_by_old_row) {
-                    (true, _) => "remove split, or leave DELETE out of capture_operations",
-                    (_, true) => "set on_row_moved = \"delete_old\" in the source's routing",
-                    _ => "set row_headers = true, and routing.on_row_moved = \"delete_old\"",
-                };
-                if !deletes_old || !can_route_by_old_row {
-                    table.warn_here(words(seen, expected, advice));
+                if let Some(advice) = self.advice_for_deletes(column, reader) {
+                    let seen = format!("a DELETE has no {selector}, and so misses its row's place");
+                    table.fail_here(words(seen, expected, advice));
                 }
                 return Some(column.to_owned());
             }
@@ -196,13 +223,40 @@ impl DeleteCheck<'_> {
                 let advice = format!("read {new}, and set on_row_moved = \"delete_old\"");
                 table.warn_here(words(seen, expected, advice));
             }
-            [name] if PARTS_OF_A_CHANGE.contains(&name) && !only_gives_key && deletes_old => {
+            [name]
+                if PARTS_OF_A_CHANGE.contains(&name)
+                    && reader != Reader::KeyOnly
+                    && deletes_old =>
+            {
                 let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
                 table.fail_here(words(seen, expected, "remove on_row_moved"));
             }
             _ => {}
         }
         None
+    }
+
+    /// What to do if `reader` would look for this column in the new row of a DELETE.
+    fn advice_for_deletes(&self, column: &str, reader: Reader) -> Option<String> {
+        let DeleteCheck { section, plan, envelope, has_row_headers } = *self;
+        let can_route_by_old_row = plan.can_route_by_old_row(has_row_headers);
+        if reader == Reader::RuleWithoutDeletes
+            || plan.on_row_moved == OnRowMoved::DeleteOld && can_route_by_old_row
+            || plan.accepted_risks.has(Risk::UnroutedDelete)
+        {
+            return None;
+        }
+        let by_column = format!("read column.{column} in a rule instead");
+        let remedy = if plan.splits() {
+            "remove split, or leave DELETE out of capture_operations"
+        } else if reader == Reader::Rule || tells_changes_apart(plan, envelope) {
+            by_column.as_str()
+        } else if can_route_by_old_row {
+            "set on_row_moved = \"delete_old\" in the source's routing"
+        } else {
+            "set row_headers = true, and routing.on_row_moved = \"delete_old\""
+        };
+        Some(AcceptedRisks::advice(Risk::UnroutedDelete, remedy, section))
     }
 }
 

@@ -208,7 +208,7 @@ impl ValueTest {
                     && is_between(&kind.number(text).ok_or(Cause::NotNumber)?, low, high)
             }
             ValueTest::Contains(element) if kind == ValueKind::Json(JsonType::Array) => {
-                has_element(text, element).map_err(|_| Cause::Array)?
+                has_element(text, element).ok().flatten().ok_or(Cause::Array)?
             }
             ValueTest::Contains(part) => {
                 kind.has_text()? && memchr::memmem::find(text, part.as_bytes()).is_some()
@@ -248,7 +248,9 @@ fn is_between<'t>(
 }
 
 /// Whether the JSON `array` has an element with this text. Numbers are compared by their value.
-fn has_element(array: &[u8], wanted: &str) -> Result<bool, JiterError> {
+/// `None` if it could only be in an inner array.
+fn has_element(array: &[u8], wanted: &str) -> Result<Option<bool>, JiterError> {
+    let mut has_inner_array = false;
     let number = ComparedNumber::parse(wanted.as_bytes());
     let mut jiter = Jiter::new(array);
     let mut next = jiter.next_array()?;
@@ -259,14 +261,16 @@ fn has_element(array: &[u8], wanted: &str) -> Result<bool, JiterError> {
             let start = jiter.current_index();
             jiter.known_skip(peek)?;
             let json = &array[start..jiter.current_index()];
-            json == wanted.as_bytes() || number.is_some() && ComparedNumber::parse(json) == number
+            has_inner_array |= peek == Peek::Array;
+            peek != Peek::Null && json == wanted.as_bytes()
+                || number.is_some() && ComparedNumber::parse(json) == number
         };
         if is_it {
-            return Ok(true);
+            return Ok(Some(true));
         }
         next = jiter.array_step()?;
     }
-    Ok(false)
+    Ok((!has_inner_array).then_some(false))
 }
 
 impl ValuePattern {

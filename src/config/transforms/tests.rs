@@ -219,7 +219,9 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let route = |path: &str| format!("{}{MAPPING}", ROUTE.replace("a.b", path));
     assert!(warned(&format!("{CAPTURE}{}", route("kind"))).contains("no key \"kind\""));
     let unfollowed = format!("{CAPTURE}routing.on_row_moved = 'update_only'\n");
-    assert!(warned(&(unfollowed + &route("data.kind"))).contains("DELETE has no data.kind"));
+    let unfollowed = unfollowed + &route("data.kind");
+    assert_one_error(&unfollowed, "DELETE has no data.kind");
+    assert_eq!(warned(&format!("accept_risks = ['unrouted_delete']\n{unfollowed}")), "");
     assert!(warned(&format!("{CAPTURE}{}", route("old_data.a"))).contains("INSERT has no"));
     assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
     let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");

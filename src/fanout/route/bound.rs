@@ -13,7 +13,7 @@ use crate::config::DeliveryPlan;
 use crate::config::rules::{Cause, RoutingValue, Rule, RuleOrigin, ValueKind};
 use crate::fanout::dead_letter::KeptValues;
 use crate::fanout::destinations::{DestId, Destinations};
-use crate::fanout::naming::{BoundTable, NameConversion, Stripped};
+use crate::fanout::naming::{ArrayConversion, BoundTable, NameConversion, Stripped};
 use crate::fanout::partition::{self, PartitionRequest};
 use crate::fanout::rules::message::{
     ColumnReader, FieldBuffers, MessageContext, MessageOrigin, MessageReader,
@@ -221,6 +221,17 @@ impl BoundRoute {
         self
     }
 
+    /// Sets how the written rules find the elements of a column that can hold an array.
+    pub(crate) fn with_array_conversions(
+        mut self,
+        conversion_at: impl Fn(usize) -> Option<ArrayConversion>,
+    ) -> BoundRoute {
+        for column in Arc::make_mut(&mut self.table).columns.iter_mut().flatten() {
+            column.array_conversion = conversion_at(column.index);
+        }
+        self
+    }
+
     /// Whether the destination and partition were decided in advance, so that no rule applies.
     pub(in crate::fanout) fn is_pinned(&self) -> bool {
         self.pinned_values.is_some()
@@ -310,7 +321,7 @@ impl BoundRoute {
         }
         let context = MessageContext { table: &self.table, row, origin: MessageOrigin::Unknown };
         let buffers = &mut FieldBuffers::default();
-        let mut reader = MessageReader::new(context, None, &[], buffers);
+        let mut reader = MessageReader::new(context, None, &[], buffers).with_arrays_as_text();
         self.choose(&self.of_keys, &mut reader, doubts).ok()?
     }
 

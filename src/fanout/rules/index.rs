@@ -13,7 +13,7 @@ use super::ValueReader;
 use crate::config::number::ComparedNumber;
 use crate::config::rules::{Condition, Rule, RuleOrigin, RuleSet, RuleValue, ValueKind, ValueTest};
 
-/// Trying this many rules one by one costs less than a lookup.
+/// Trying this many rules one by one costs less than a lookup that does not decide by itself.
 const MAX_UNINDEXED_RULES: usize = 4;
 
 /// What a value must be to pass a test.
@@ -113,14 +113,13 @@ pub(in crate::fanout) struct RuleList {
     unfiled: Vec<usize>,
     /// The rules with a lower index than this only compare the value of the first index with texts.
     end_of_mapping: usize,
+    /// Whether that is true of all rules, so that a text which is not filed matches none.
+    is_mapping: bool,
 }
 
 impl RuleList {
     pub fn new(set: &RuleSet, indexes: impl IntoIterator<Item = usize>) -> RuleList {
         let indexes = Vec::from_iter(indexes);
-        if indexes.len() <= MAX_UNINDEXED_RULES {
-            return RuleList { unfiled: indexes, ..RuleList::default() };
-        }
         let mut uses = BTreeMap::new();
         for condition in indexes.iter().flat_map(|index| &set.all()[*index].conditions) {
             for key in keys_of(condition).unwrap_or_default() {
@@ -129,7 +128,7 @@ impl RuleList {
         }
         let mut list = RuleList::default();
         let mut is_mapping = true;
-        for index in indexes {
+        for index in indexes.iter().copied() {
             let rule = &set.all()[index];
             // The condition that the fewest other rules share leaves the fewest rules to try.
             let shared = rule.conditions.iter().filter_map(|condition| {
@@ -145,7 +144,10 @@ impl RuleList {
                 list.end_of_mapping = index + 1;
             }
         }
-        list
+        if !is_mapping && indexes.len() <= MAX_UNINDEXED_RULES {
+            return RuleList { unfiled: indexes, ..RuleList::default() };
+        }
+        RuleList { is_mapping, ..list }
     }
 
     fn file(&mut self, condition: &Condition, rule: usize, origin: RuleOrigin) {
@@ -169,13 +171,18 @@ impl RuleList {
         self.indexes.is_empty() && self.unfiled.is_empty()
     }
 
-    /// The first rule that matches, if one lookup proves it.
+    /// The first rule that matches, or that none does. The outer `None` says that one lookup does
+    /// not prove either.
     #[inline]
-    pub(super) fn mapped_rule(&self, reader: &mut impl ValueReader) -> Option<usize> {
+    pub(in crate::fanout) fn mapped_rule(
+        &self,
+        reader: &mut impl ValueReader,
+    ) -> Option<Option<usize>> {
         let index = self.indexes.first().filter(|_| self.end_of_mapping > 0)?;
-        let (kind, text) = reader.read(&index.value).ok()?;
-        let rule = *index.by_text.get(text)?.first()?;
-        (kind.is_scalar() && rule < self.end_of_mapping).then_some(rule)
+        let (_, text) = reader.read(&index.value).ok().filter(|(kind, _)| kind.is_scalar())?;
+        let first = index.by_text.get(text).and_then(|rules| rules.first().copied());
+        let rule = first.filter(|rule| *rule < self.end_of_mapping);
+        (rule.is_some() || self.is_mapping).then_some(rule)
     }
 
     #[inline]

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::{Undecided, ValueReader};
-use crate::config::Selector;
 use crate::config::rules::{Cause, RoutingValue, RuleValue, ValueKind};
+use crate::config::{JsonType, Selector};
 use crate::fanout::naming::BoundTable;
 use crate::fanout::route::Columns;
 use crate::fanout::transform::{JsonScanner, MessageParts, MessageValue};
@@ -56,6 +56,8 @@ pub(in crate::fanout) struct MessageReader<'a, 'b> {
     buffers: &'b mut FieldBuffers,
     /// Whether the payload is JSON, once it has been scanned.
     is_json: Option<bool>,
+    /// Whether a column with an array is read as one.
+    reads_arrays: bool,
     /// The values that have been read, by their number.
     first_values: [Option<MessageValue<'a>>; USUAL_VALUES],
     further_values: Vec<Option<MessageValue<'a>>>,
@@ -75,9 +77,17 @@ impl<'a, 'b> MessageReader<'a, 'b> {
             scanned_together,
             buffers,
             is_json: None,
+            reads_arrays: true,
             first_values: [const { None }; USUAL_VALUES],
             further_values: Vec::new(),
         }
+    }
+
+    /// The reader for `topic_column` and `stream_column`, which make a name of any column's text.
+    #[inline]
+    pub fn with_arrays_as_text(mut self) -> Self {
+        self.reads_arrays = false;
+        self
     }
 
     #[inline]
@@ -96,7 +106,15 @@ impl<'a, 'b> MessageReader<'a, 'b> {
         let text = match (&*value.name, origin) {
             (RoutingValue::Part(_), _) if table.is_unsent(value, row) => None,
             (RoutingValue::Part(selector), _) => return self.fetch_part(value.number, selector),
-            (RoutingValue::Column(_), _) => table.column(value).and_then(|it| it.name_in(row)),
+            (RoutingValue::Column(_), _) => {
+                let column = table.column(value);
+                let array = column.filter(|_| self.reads_arrays).and_then(|it| it.array_in(row));
+                if let Some(json) = array {
+                    let kind = ValueKind::Json(JsonType::Array);
+                    return Ok(MessageValue { text: Cow::Owned(json), kind });
+                }
+                column.and_then(|it| it.name_in(row))
+            }
             (RoutingValue::Schema, _) => table.name.as_ref().map(|it| it.schema.as_bytes().into()),
             (RoutingValue::Table, _) => table.name.as_ref().map(|it| it.name.as_bytes().into()),
             (RoutingValue::Op, MessageOrigin::Change(text))

@@ -13,6 +13,8 @@ mod tests;
 use std::fmt;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 pub(super) use self::index::RuleList;
 use self::long_values::{LongValueMatcher, PatternMatches};
 use super::admission::LONGEST_NAME;
@@ -26,7 +28,7 @@ use crate::config::rules::{
 /// The longest that the tests may search the values of one message. The time is estimated from the
 /// work, so that a message fares the same on every machine.
 const MAX_SEARCH_NANOS: usize = 250_000_000;
-/// Enough for most pairs of names, so that their buffer does not grow.
+/// Enough for most pairs of names, so that they need no allocation.
 const USUAL_NAME_BYTES: usize = 64;
 
 /// Gives the rules the values of one message.
@@ -73,7 +75,7 @@ impl fmt::Display for Doubt {
 /// The stream and topic that a rule has made of a message's values. They may be invalid.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FilledNames {
-    bytes: Vec<u8>,
+    bytes: SmallVec<[u8; USUAL_NAME_BYTES]>,
     stream_len: usize,
 }
 
@@ -132,7 +134,7 @@ impl RuleMatcher {
         doubts: &mut Vec<Doubt>,
     ) -> Result<Option<RuleMatch>, Undecided> {
         if let Some(rule) = list.mapped_rule(reader) {
-            return Ok(Some(RuleMatch { rule, names: FilledNames::default() }));
+            return Ok(rule.map(|rule| RuleMatch { rule, names: FilledNames::default() }));
         }
         let mut effort = Effort { nanos_left: MAX_SEARCH_NANOS, long_values: Vec::new() };
         let mut candidates = list.candidates();
@@ -252,7 +254,6 @@ fn fill_names<'r>(
     names: &mut FilledNames,
 ) -> Result<RuleTruth<'r>, Undecided> {
     let Some(destination) = &rule.destination else { return Ok(Ok(false)) };
-    names.bytes = Vec::with_capacity(USUAL_NAME_BYTES);
     for NameTemplate(pieces) in [&destination.stream, &destination.topic] {
         // The topic comes last, so this ends as the place where it begins.
         names.stream_len = names.bytes.len();

@@ -136,6 +136,20 @@ fn each_form_of_a_condition_is_tried_on_each_kind_of_value() {
 }
 
 #[test]
+fn contains_tests_the_elements_of_a_column_with_an_array() {
+    let plan = source(CAPTURE, "[[rules]]\nwhen.'column.tags' = { contains = 'vip' }\ndrop = true");
+    for (tags, expected) in [
+        (r#"["new", "vip"]"#, "1 drop"),
+        (r#"["not-vip"]"#, "0 s/other"),
+        (r#"[["vip"]]"#, "0 hold"),
+        (r#""not-vip""#, "1 drop"),
+    ] {
+        let row = format!(r#"{{"tags": {tags}}}"#);
+        assert_eq!(shown(&of_row(&plan, "events", "INSERT", &row)), expected, "{tags}");
+    }
+}
+
+#[test]
 fn rules_see_each_element_of_a_split_before_the_other_transforms() {
     let plan = source(
         FILE,

@@ -1,11 +1,17 @@
 //! Converts a column value to a stream or topic name, for the types whose Postgres text is not what
 //! a user would expect as a name. For example, `char(n)` loses its padding, and a JSON string loses
-//! its quotes.
+//! its quotes. An array becomes JSON, so that a rule can test its elements.
 
 use super::envelope::write_decoded_bytea;
 use crate::fanout::admission;
-use crate::fanout::naming::{NameConversion, of_boolean};
+use crate::fanout::naming::{ArrayConversion, NameConversion, of_boolean};
 use crate::pg_wire::oid;
+use crate::pg_wire::value::{Form, ValueOptions, json_from_text};
+
+const BOOL_ARRAY: u32 = 1000;
+const TEXT_ARRAY: u32 = 1009;
+const NUMERIC_ARRAY: u32 = 1231;
+const JSONB_ARRAY: u32 = 3807;
 
 /// The conversion for a builtin type. `None`: the server's text is the name.
 pub(crate) fn conversion(type_oid: u32) -> Option<NameConversion> {
@@ -17,6 +23,34 @@ pub(crate) fn conversion(type_oid: u32) -> Option<NameConversion> {
         oid::MONEY => Some(of_money),
         _ => None,
     }
+}
+
+/// The conversion for a type that can hold an array. `base_oid` is the type beneath a domain, and
+/// `form` knows the arrays of types that are not builtin.
+pub(crate) fn array_conversion(base_oid: u32, form: Form) -> Option<ArrayConversion> {
+    if matches!(base_oid, oid::JSON | oid::JSONB) {
+        return Some(json_if_array);
+    }
+    match oid::element_of(base_oid).or(form.element())? {
+        oid::BOOL => Some(array_as_json::<BOOL_ARRAY>),
+        oid::JSON | oid::JSONB => Some(array_as_json::<JSONB_ARRAY>),
+        oid::INT2 | oid::INT4 | oid::INT8 | oid::FLOAT4 | oid::FLOAT8 | oid::NUMERIC => {
+            Some(array_as_json::<NUMERIC_ARRAY>)
+        }
+        _ => Some(array_as_json::<TEXT_ARRAY>),
+    }
+}
+
+fn json_if_array(text: &[u8]) -> Option<Vec<u8>> {
+    let json = text.trim_ascii();
+    json.starts_with(b"[").then(|| json.to_vec())
+}
+
+/// Writes the elements as those of the array type with this OID.
+fn array_as_json<const TYPE: u32>(text: &[u8]) -> Option<Vec<u8>> {
+    let mut json = Vec::with_capacity(2 * text.len());
+    json_from_text(&mut json, TYPE, text, ValueOptions::default()).ok()?;
+    Some(json)
 }
 
 fn without_padding(text: &[u8]) -> Option<Vec<u8>> {
@@ -70,6 +104,24 @@ fn of_money(text: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_array_is_json_with_the_elements_of_its_type() {
+        for (name, text, expected) in [
+            ("text[]", r#"{a,"b,c",NULL}"#, Some(r#"["a","b,c",null]"#)),
+            ("integer[]", "[2:3]={1,20}", Some("[1,20]")),
+            ("boolean[]", "{t,f}", Some("[true,false]")),
+            ("jsonb[]", r#"{"\"a\"",7}"#, Some(r#"["a",7]"#)),
+            ("jsonb", r#"["a"]"#, Some(r#"["a"]"#)),
+            ("jsonb", r#""[a]""#, None),
+            ("text", "{a}", None),
+        ] {
+            let type_oid = oid::of_type_name(name).unwrap();
+            let json =
+                array_conversion(type_oid, type_oid.into()).and_then(|it| it(text.as_bytes()));
+            assert_eq!(json.as_deref(), expected.map(str::as_bytes), "{name} {text}");
+        }
+    }
 
     #[test]
     fn money_is_a_plain_decimal_unless_it_has_two_readings() {

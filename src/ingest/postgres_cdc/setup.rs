@@ -73,6 +73,7 @@ pub(super) use sql::{LOCK_TIMEOUT, WAL_END, name_row};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupSettings, Step};
 pub use trouble::Poison;
 pub(crate) use trouble::{of_encoding_error, of_lasting_error, of_skipped_changes};
+pub(crate) use validate::UnseenColumns;
 pub(super) use validate::few;
 pub use watch::Watch;
 
@@ -492,6 +493,12 @@ impl Setup {
     fn awaits_tables(&self) -> bool {
         let mut waits = self.findings.iter().filter(|it| it.level >= Level::Wait);
         waits.any(|it| matches!(it.code, "table_missing" | "schema_missing"))
+    }
+
+    /// The names of the columns that the tables have, and of the routing columns that they had.
+    pub(crate) fn column_names(&self) -> impl Iterator<Item = &str> {
+        let former = self.options.former_routing_columns.iter();
+        self.columns.iter().map(|it| &it.name).chain(former).map(String::as_str)
     }
 
     /// Creates the missing objects, after all checks have passed.

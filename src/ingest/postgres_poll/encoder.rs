@@ -85,8 +85,12 @@ impl PolledRowEncoder {
             .map_err(|error| unroutable(&relation.schema, &relation.name, &error))?;
         // A RowDescription gives the type beneath a domain.
         let kept = fields.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
+        let base_oids = Vec::from_iter(kept.map(|(field, _)| field.type_oid));
         let route = route
-            .with_name_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
+            .with_name_conversions(|at| naming::conversion(base_oids[at]))
+            .with_array_conversions(|at| {
+                naming::array_conversion(base_oids[at], relation.columns[at].form)
+            });
         let mut names = plan.tables.iter().zip(&plan.written_tables);
         let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.listed);
         Ok(PolledRowEncoder {

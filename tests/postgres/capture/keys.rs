@@ -146,11 +146,12 @@ fn check_says_what_a_consumer_would_miss() {
     let sql = "create table t (id int primary key, kind text)";
     let routed = format!("tables = ['t']\n{}", by_field("data."));
     assert!(Stage::new(sql, &routed).checked("row_move_identity").0.is_some());
-    let stage = Stage::new(sql, &format!("{routed}routing.on_row_moved = 'update_only'"));
+    let unfollowed = "routing.on_row_moved = 'update_only'\naccept_risks = ['unrouted_delete']";
+    let stage = Stage::new(sql, &format!("{routed}{unfollowed}"));
     assert!(stage.checked("routing_identity").0.is_some());
-    // Release 0.4.0 runs with this configuration, and ignores the key when a row moves.
+    // Without `row_headers`, the key is ignored when a row moves.
     let released = "tables = ['t']\nstream = '$stream'\ntopic = 'a'\n\
-                    routing.on_row_moved = 'delete_old'\n\
+                    routing.on_row_moved = 'delete_old'\naccept_risks = ['unrouted_delete']\n\
                     transforms.route.partition_key_field = 'data.kind'";
     assert!(Stage::new(sql, released).checked("row_move_identity").0.is_none());
     let with_headers = format!("{released}\nrow_headers = true");

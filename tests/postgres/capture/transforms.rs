@@ -19,7 +19,7 @@ fn explain(stage: &Stage, row: &str) -> String {
 fn a_field_of_the_envelope_routes_a_row_and_the_edits_keep_its_digits_and_headers() {
     let source = r#"
 tables = ["public.events"]
-accept_risks = ['routing_identity']
+accept_risks = ['routing_identity', 'unrouted_delete']
 routing.on_row_moved = "update_only"
 [sources.shop.transforms.route]
 topic_field = "data.kind"

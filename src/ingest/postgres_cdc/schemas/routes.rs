@@ -1,6 +1,6 @@
 //! Warns when a table that is captured as a member of a schema lacks a routing column. Such tables
 //! can be created or replaced at any time, so the capture does not stop. It routes the rows as if
-//! the column were NULL.
+//! the column were NULL. A name that no table has had may be misspelled, so its rows wait.
 
 use std::sync::Arc;
 
@@ -8,7 +8,10 @@ use crate::config::rules::RuleSet;
 use crate::config::{CaptureSettings, TableName, TableSelection};
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{BoundRoute, RouteError};
+use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::relation::Relation;
+use crate::ingest::postgres_cdc::setup::UnseenColumns;
+use crate::ingest::source::SourceError;
 
 /// Such a table may be replaced by another of the same name, so a routing column that it lacks is
 /// a warning and not a stop.
@@ -19,6 +22,7 @@ pub(crate) struct SchemaRoutes {
     fixed: Vec<TableName>,
     key_column: Option<String>,
     rules: Arc<RuleSet>,
+    pub unseen_columns: Option<UnseenColumns>,
 }
 
 impl SchemaRoutes {
@@ -30,6 +34,7 @@ impl SchemaRoutes {
             fixed: routing.by_table.iter().map(|(table, _)| table.clone()).collect(),
             key_column: routing.partition_key_column.clone(),
             rules: Arc::default(),
+            unseen_columns: None,
         }
     }
 
@@ -59,14 +64,27 @@ impl SchemaRoutes {
         route
     }
 
-    /// Called before the route of a relation is bound.
-    pub fn prepare(&self, producer: &mut Producer, relation: &Relation) {
+    /// Called before the route of a relation is bound. The error makes the capture set up again,
+    /// which waits unless another table has the column.
+    pub fn prepare(
+        &mut self,
+        producer: &mut Producer,
+        relation: &Relation,
+    ) -> Result<(), SourceError> {
+        if let Some(unseen) = &mut self.unseen_columns {
+            unseen.see(relation.columns.iter().map(|it| it.name.as_str()));
+        }
         let (schema, name) = relation.configured();
         if !self.tables.by_pattern(schema, name) {
-            return;
+            return Ok(());
         }
         producer.forget_routing_columns(schema);
         let is_fixed = self.fixed.iter().any(|table| table.is(schema, name));
+        let table = TableName { schema: schema.into(), name: name.into() };
+        let unseen = self.unseen_columns.as_ref();
+        if let Some(finding) = unseen.and_then(|it| it.needed_by(&table, is_fixed)) {
+            return Err(refused(finding));
+        }
         let of_keys = self.columns.iter().chain(&self.key_column).filter(|_| !is_fixed);
         for column in of_keys.map(String::as_str).chain(self.rules.written_columns_of(schema, name))
         {
@@ -78,5 +96,6 @@ impl SchemaRoutes {
                 ));
             }
         }
+        Ok(())
     }
 }

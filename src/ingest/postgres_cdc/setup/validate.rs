@@ -12,6 +12,7 @@ use std::time::Duration;
 use self::columns::narrowed;
 pub use self::columns::{columns, payload, text_only};
 pub use self::identity::Identities;
+pub(crate) use self::routing::UnseenColumns;
 pub use self::routing::{absent_column, unsent_columns};
 pub use self::schemas::{SCHEMA_PUBLICATIONS, tables_without_routing_column};
 use super::facts::{Publication, Published, Server, Slot, Table};

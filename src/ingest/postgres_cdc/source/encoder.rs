@@ -60,7 +60,7 @@ pub(super) struct RowEncoder {
     needs_replica_identity: bool,
     partition_by: PartitionBy,
     decoder_reports_oids: bool,
-    schema_routes: SchemaRoutes,
+    pub schema_routes: SchemaRoutes,
     /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
     /// the old one (`on_row_moved`).
     pub deletes_moved_rows: bool,
@@ -566,12 +566,16 @@ impl RowEncoder {
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let (schema, name) = relation.configured();
-        self.schema_routes.prepare(batch.producer(), relation);
+        self.schema_routes.prepare(batch.producer(), relation)?;
         let route = batch
             .bind_table_route(schema, name, &columns)
             .map_err(|error| unroutable(schema, name, &error))?;
         let conversion = |index: usize| naming::conversion(relation.columns[index].base_oid);
-        let route = Arc::new(route.with_name_conversions(conversion));
+        let route = route.with_name_conversions(conversion).with_array_conversions(|index| {
+            let column = &relation.columns[index];
+            naming::array_conversion(column.base_oid, column.form)
+        });
+        let route = Arc::new(route);
         let is_unknown = |index: usize| relation.identity != b'f' && !relation.columns[index].key;
         if self.deletes_moved_rows
             && let Some((_, column)) =

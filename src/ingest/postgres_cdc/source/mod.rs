@@ -43,7 +43,8 @@ use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
 use super::setup::{
-    QueryRequest, RowMoves, Session, SetupSettings, Step, Watch, failover, of_skipped_changes,
+    QueryRequest, RowMoves, Session, SetupSettings, Step, UnseenColumns, Watch, failover,
+    of_skipped_changes,
 };
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
@@ -156,6 +157,8 @@ impl PostgresCdc {
         let captured = self.plan.operations;
         self.capture_stream.encoder.deletes_moved_rows =
             row_moves.deletes_old() && captured.update && captured.delete;
+        self.capture_stream.encoder.schema_routes.unseen_columns =
+            Some(UnseenColumns::new(row_moves.clone()));
         PostgresCdc { row_move_policy: Some(row_moves), ..self }
     }
 
@@ -277,6 +280,9 @@ impl PostgresCdc {
                 let CaptureStream { saved_slot_state, encoder, .. } = &mut self.capture_stream;
                 if saved_slot_state.forgotten_system_id().is_some_and(|id| id != done.system_id) {
                     encoder.use_column_rules(encoder.column_rules.clone(), Vec::new());
+                }
+                if let Some(unseen) = &mut encoder.schema_routes.unseen_columns {
+                    unseen.see(setup.column_names());
                 }
                 let from = *from;
                 self.awaited_tables.clear();

@@ -30,6 +30,23 @@ fn obstacle(options: SetupSettings) -> Option<Finding> {
 }
 
 #[test]
+fn a_later_table_waits_for_a_column_that_no_table_has_had() {
+    use crate::config::TableName;
+    use crate::config::rules::tests::CAPTURE;
+    use crate::ingest::postgres_cdc::setup::UnseenColumns;
+
+    let rule = "[[rules]]\nwhen = { table = 'events', 'column.kind' = 'private' }\ndrop = true";
+    let mut unseen = UnseenColumns::new(RowMoves::of(&source(CAPTURE, rule)));
+    let [events, orders] =
+        ["events", "orders"].map(|name| TableName { schema: "public".into(), name: name.into() });
+    unseen.see(["id", "knid"].into_iter());
+    assert_eq!(unseen.needed_by(&events, false).map(|it| it.code), Some("routing_column"));
+    assert!(unseen.needed_by(&orders, false).is_none());
+    unseen.see(["kind"].into_iter());
+    assert!(unseen.needed_by(&events, false).is_none());
+}
+
+#[test]
 fn a_change_that_can_lack_a_routing_column_is_a_risk() {
     let no_deletes = "capture_operations = ['INSERT', 'UPDATE']";
     let by_number = "on_row_moved = 'update_only'\npartition_key_column = 'n'";

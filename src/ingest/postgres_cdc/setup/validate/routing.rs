@@ -25,14 +25,40 @@ pub fn absent_column(catalog: Identities<'_>) -> Option<Finding> {
     let routing = options.moves.as_ref().filter(|_| !columns.is_empty())?;
     let mut named: BTreeMap<(&str, bool), &NamedColumn> = BTreeMap::new();
     for table in columns.chunk_by(|one, other| one.table == other.table) {
-        named.extend(read_by_routing(catalog, routing, &table[0].table, None));
+        let table = &table[0].table;
+        named.extend(read_by_routing(routing, table, options.routed.fixed.contains(table), None));
     }
     // The stream stops at the first row that has lost such a column, after the earlier rows.
     named.retain(|(name, _), _| !options.former_routing_columns.iter().any(|it| it == name));
-    let hidden = routing.named_columns.iter();
-    let hidden = hidden.filter(|it| matches!(it.reader, ColumnReader::Hiding(_)));
     let names = BTreeSet::from_iter(columns.iter().map(|it| it.name.as_str()));
-    absent(named.into_values().chain(hidden), &names, "captured")
+    absent(named.into_values().chain(hidden_columns(routing)), &names, "captured")
+}
+
+fn hidden_columns(routing: &RowMoves) -> impl Iterator<Item = &NamedColumn> {
+    routing.named_columns.iter().filter(|it| matches!(it.reader, ColumnReader::Hiding(_)))
+}
+
+/// The columns that the configuration names, and that no table has had so far. Set-up cannot check
+/// those that only the later tables of a schema need, so the stream does.
+pub(crate) struct UnseenColumns(RowMoves);
+
+impl UnseenColumns {
+    pub fn new(routing: RowMoves) -> UnseenColumns {
+        UnseenColumns(routing)
+    }
+
+    /// Notes that a table has columns with these names.
+    pub fn see<'n>(&mut self, names: impl Iterator<Item = &'n str>) {
+        for name in names {
+            self.0.named_columns.retain(|it| !is_column(it, name));
+        }
+    }
+
+    /// Reports one that the rows of `table` need. `is_fixed` says that `by_table` names the table.
+    pub fn needed_by(&self, table: &TableName, is_fixed: bool) -> Option<Finding> {
+        let read = read_by_routing(&self.0, table, is_fixed, None).into_values();
+        absent(read.chain(hidden_columns(&self.0)), &BTreeSet::new(), "captured")
+    }
 }
 
 /// Reports the tables whose changes can lack a column that routing reads.
@@ -55,9 +81,9 @@ pub fn unsent_columns(catalog: Identities<'_>) -> Vec<Finding> {
 /// The columns that routing can read in a change of `table` with this operation, or with any. The
 /// keys leave each spelling only once.
 fn read_by_routing<'r>(
-    catalog: Identities<'_>,
     routing: &'r RowMoves,
     table: &TableName,
+    is_fixed: bool,
     operation: Option<&str>,
 ) -> BTreeMap<(&'r str, bool), &'r NamedColumn> {
     let TableName { schema, name } = table;
@@ -71,9 +97,7 @@ fn read_by_routing<'r>(
     };
     let is_read = |column: &&NamedColumn| match column.reader {
         ColumnReader::Rule(index) => reachable.binary_search(&index).is_ok(),
-        ColumnReader::Destination => {
-            may_pass_rules && !catalog.options.routed.fixed.contains(table)
-        }
+        ColumnReader::Destination => may_pass_rules && !is_fixed,
         ColumnReader::PartitionKey => may_pass_rules || reachable.iter().any(uses_source_key),
         ColumnReader::Hiding(_) => false,
     };
@@ -92,7 +116,8 @@ struct RoutedTable<'a> {
 impl<'a> RoutedTable<'a> {
     /// The columns that routing can read in a change with this operation, or with any.
     fn read_in(&self, operation: Option<&str>) -> Vec<&'a ColumnFact> {
-        let read = read_by_routing(self.catalog, self.routing, self.name, operation);
+        let is_fixed = self.catalog.options.routed.fixed.contains(self.name);
+        let read = read_by_routing(self.routing, self.name, is_fixed, operation);
         let is_read = |column: &&ColumnFact| read.values().any(|it| is_column(it, &column.name));
         self.columns.iter().filter(is_read).collect()
     }
