@@ -7,7 +7,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
     Exit, check, config_command, cutover, dead_letters, failback, gateway, help, iggy_connectors,
-    log, loopback, manual, migrate, plan, plugin, prune, remote, report, route, run,
+    log, loopback, manual, migrate, plan, plugin, prune, remote, report, reroute, route, run,
     source_argument, state, tail, verify,
 };
 use crate::config::{self, Config, LogFormat};
@@ -66,6 +66,8 @@ enum TopLevelCommand {
     Prune(prune::PruneArgs),
     #[command(flatten)]
     Remote(remote::RemoteCommand),
+    /// Send the messages of a topic to where a source's rules now route them; delete nothing
+    Reroute(reroute::RerouteArgs),
     /// Ask where a message of a routed source would go
     #[command(subcommand)]
     Route(route::RouteAction),
@@ -144,6 +146,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         TopLevelCommand::PluginHost(args) => plugin::host(&args, level),
         TopLevelCommand::Prune(args) => report::exit_or_fail(json, prune::run(&args)),
         TopLevelCommand::Remote(command) => command.run(json),
+        TopLevelCommand::Reroute(args) => args.run(),
         TopLevelCommand::Route(route::RouteAction::Explain(args)) => {
             route::print_explanation(&args)
         }

@@ -2,7 +2,7 @@
 //! work.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
@@ -11,6 +11,7 @@ use super::{Exit, report};
 use crate::config::Config;
 use crate::ops::dead_letters::{
     DeadLetterAction, DeadLetterOutput, DeadLetterRequest, LetterFilter, parse_offsets,
+    parse_reason,
 };
 
 #[derive(Debug, Subcommand)]
@@ -45,7 +46,7 @@ struct SourceArgs {
 #[derive(Debug, Args)]
 struct FilterArgs {
     /// Only the letters with this reason, as `list` prints it, or `expired`
-    #[arg(long, value_name = "REASON")]
+    #[arg(long, value_name = "REASON", value_parser = parse_reason)]
     reason: Option<String>,
     /// Only the letters that were meant for this topic
     #[arg(long, value_name = "STREAM/TOPIC")]
@@ -141,22 +142,27 @@ impl DeadLetterCommand {
 
 impl SourceArgs {
     fn perform(&self, filter: LetterFilter, action: DeadLetterAction<'_>) -> Exit {
-        let mut config = match Config::load(&self.config) {
-            Ok(config) => config,
-            Err(errors) => return report::fail_config(self.json, &errors),
-        };
         let request = DeadLetterRequest {
             source: self.source.as_deref(),
             topic: self.topic.as_deref(),
             filter,
             action,
         };
-        match request.perform(&mut config) {
-            Ok(DeadLetterOutput { text, json, exit }) => {
-                report::out(&if self.json { report::printable_json(&json) } else { text });
-                exit
-            }
-            Err((exit, message)) => report::fail(self.json, exit, &message),
+        perform(&self.config, &request, self.json)
+    }
+}
+
+/// Carries the request out under this configuration file, and prints the result.
+pub(super) fn perform(file: &Path, request: &DeadLetterRequest<'_>, as_json: bool) -> Exit {
+    let mut config = match Config::load(file) {
+        Ok(config) => config,
+        Err(errors) => return report::fail_config(as_json, &errors),
+    };
+    match request.perform(&mut config) {
+        Ok(DeadLetterOutput { text, json, exit }) => {
+            report::out(&if as_json { report::printable_json(&json) } else { text });
+            exit
         }
+        Err((exit, message)) => report::fail(as_json, exit, &message),
     }
 }

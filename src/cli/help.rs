@@ -16,7 +16,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Look at messages", &["tail", "topics", "dead-letters", "route explain"]),
     ("Operate a running daemon", &["top", "pause", "resume", "restart", "reload", "snapshot"]),
     ("Compare clusters and fail over", &["plan", "verify", "cutover", "failback", "prune"]),
-    ("Recover", &["state", "abandon-batch", "acknowledge"]),
+    ("Recover", &["reroute", "state", "abandon-batch", "acknowledge"]),
     (
         "Set up",
         &["config show", "config schema", "config convert", "gateway", "completions", "man"],
@@ -77,6 +77,16 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "dead-letters discard",
         &[("Give up the letters at the offsets 7 to 12", "dead-letters discard --offset 7-12")],
+    ),
+    (
+        "reroute",
+        &[
+            (
+                "See where the rules of the file would send the last hour of shop/other",
+                "reroute shop --from shop/other --since 1h --dry-run",
+            ),
+            ("Send those messages there", "reroute shop --from shop/other --since 1h"),
+        ],
     ),
     (
         "route explain",

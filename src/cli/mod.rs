@@ -30,6 +30,7 @@ mod plugin;
 mod prune;
 mod remote;
 mod report;
+mod reroute;
 mod route;
 mod run;
 mod source_argument;
@@ -155,6 +156,7 @@ mod tests {
             "dead-letters replay --dry-run",
             "dead-letters replay --to s/t --reason cap --destination s/u",
             "dead-letters discard --partition 1 --offset 7-12 --yes",
+            "reroute --source s --from s/t --since 2h --until 5m --dry-run --json",
             "state show --config f --json orders",
             "state reset --config f --source orders --yes --json",
             "state reset --config f --source orders --topic s/t --partition 0",
@@ -197,6 +199,9 @@ mod tests {
             "status --admin h:1 --iggy-connectors f",
             "run --config f --log-level inof",
             "route explain --config f --source s --table t",
+            "dead-letters replay --reason denylst",
+            "reroute --source s",
+            "reroute --source s --from topic",
             "state reset --config f",
             "state reset --config f --source orders --partition 0",
             "state rebuild --config f --source orders --topic s/t --accept-tail all",

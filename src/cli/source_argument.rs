@@ -78,6 +78,7 @@ mod tests {
             ("failback", ""),
             ("prune", ""),
             ("pause", ""),
+            ("reroute", "--from s/t"),
             ("restart", ""),
             ("resume", ""),
             ("route explain", "--row {}"),

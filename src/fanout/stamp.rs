@@ -51,12 +51,7 @@ impl MessageStamp {
     /// Appends the header to the user headers that begin at `start`. It replaces the one that ends
     /// the headers of a message which another source has stamped.
     pub fn write(self, out: &mut Vec<u8>, start: usize) {
-        if let Some(at) = out.len().checked_sub(LEN).filter(|at| *at >= start)
-            && out[at..].starts_with(PREFIX)
-            && find(&out[start..]) == Some(at - start)
-        {
-            out.truncate(at);
-        }
+        out.truncate(start + without_stamp(&out[start..]).len());
         out.extend_from_slice(PREFIX);
         out.extend_from_slice(&self.tag.to_le_bytes());
         out.extend_from_slice(&self.position.0.to_le_bytes());
@@ -68,6 +63,17 @@ impl MessageStamp {
         let (tag, rest) = value.split_first_chunk()?;
         let position = MessagePosition(u128::from_le_bytes(*rest.first_chunk()?));
         Some(MessageStamp { tag: u64::from_le_bytes(*tag), position })
+    }
+}
+
+/// User headers without the stamp that ends them, if one does.
+#[inline]
+pub(crate) fn without_stamp(headers: &[u8]) -> &[u8] {
+    match headers.len().checked_sub(LEN) {
+        Some(at) if headers[at..].starts_with(PREFIX) && find(headers) == Some(at) => {
+            &headers[..at]
+        }
+        _ => headers,
     }
 }
 

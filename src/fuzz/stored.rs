@@ -172,5 +172,6 @@ pub(super) fn letters_seeds() -> Vec<Vec<u8>> {
     ] {
         encode_header(&mut letter, key, value);
     }
-    vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec()]
+    let wave = include_bytes!("../../tests/data/hooks.wave.replayed").to_vec();
+    vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec(), wave]
 }

@@ -1,5 +1,5 @@
 //! `tidegate dead-letters`: lists, shows, replays and discards the messages in a source's
-//! dead-letter topic.
+//! dead-letter topic. `tidegate reroute` is the replay of an ordinary topic.
 //!
 //! The commands talk only to the destination cluster, so they work with or without a daemon.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
@@ -10,14 +10,19 @@ mod filter;
 mod order;
 mod reader;
 mod replay;
+mod reroute;
+mod resend;
+mod sender;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-pub(crate) use self::filter::{LetterFilter, parse_offsets};
+pub(crate) use self::filter::{LetterFilter, parse_offsets, parse_reason};
+pub(crate) use self::reader::Period;
 use self::reader::{LetterReader, StoredLetter};
 use super::clusters::with_cluster;
 use super::exit::{CommandFailure, Exit};
@@ -42,19 +47,20 @@ use crate::time::UnixMicros;
 pub(crate) struct DeadLetterRequest<'a> {
     /// May be `None` if only one source has a dead-letter topic.
     pub source: Option<&'a str>,
-    /// `STREAM/TOPIC`, in place of the source's configured dead-letter topic.
+    /// `STREAM/TOPIC`, in place of the source's configured dead-letter topic. A reroute needs it.
     pub topic: Option<&'a str>,
     pub filter: LetterFilter,
     pub action: DeadLetterAction<'a>,
 }
 
-/// The fields are the flags of the subcommands of `tidegate dead-letters`.
+/// The fields are the flags of the subcommands of `tidegate dead-letters`, and of `reroute`.
 #[derive(Clone, Copy)]
 pub(crate) enum DeadLetterAction<'a> {
     List { all: bool, limit: usize },
     Show { partition: u32, offset: u64 },
     Replay { to: Option<&'a str>, dry_run: bool },
     Discard { operator: &'a dyn Operator },
+    Reroute { period: Period, dry_run: bool },
 }
 
 /// A source, its dead-letter topic, and the letters there that the command is about.
@@ -89,10 +95,18 @@ impl DeadLetterRequest<'_> {
             DeadLetterAction::Replay { to: Some(to), .. } => {
                 Some(destination::check(config, &target, to).map_err(|why| (Exit::Usage, why))?)
             }
+            DeadLetterAction::Reroute { .. } => {
+                destination::check_origin(config, &target).map_err(|why| (Exit::Usage, why))?;
+                None
+            }
             _ => None,
         };
         let routed = config.routed.iter_mut().find(|it| it.delivery.key == target.source);
-        if let (DeadLetterAction::Replay { .. }, Some(routed)) = (self.action, routed) {
+        let routes = matches!(
+            self.action,
+            DeadLetterAction::Replay { .. } | DeadLetterAction::Reroute { .. }
+        );
+        if let Some(routed) = routed.filter(|_| routes) {
             route_mapping::fetch(routed).map_err(|finding| (Exit::Peer, finding.text()))?;
             target.plan = Some(routed.delivery.clone());
         }
@@ -123,6 +137,9 @@ impl DeadLetterRequest<'_> {
                 replay::run(cluster, target, to, dry_run).await
             }
             DeadLetterAction::Discard { operator } => discard::run(cluster, target, operator).await,
+            DeadLetterAction::Reroute { period, dry_run } => {
+                reroute::run(cluster, target, period, dry_run).await
+            }
         }
     }
 }
@@ -257,33 +274,49 @@ fn summary(partition: u32, message: &MessageView<'_>) -> Value {
     })
 }
 
-/// Says in words what a letter's reason code means.
+/// The reasons for which a message becomes a dead letter, each with its meaning.
+const LETTER_REASONS: &[(&str, &str)] = &[
+    ("unknown", "not on the allowlist"),
+    ("denylist", "on the denylist, or a mirror's copy"),
+    ("cap", "max_destinations was reached"),
+    ("invalid_name", "not a valid stream or topic name"),
+    ("numeric_name", "Iggy's clients take the name for a numeric id"),
+    ("circuit_open", "the destination kept failing"),
+    ("partition_id_out_of_range", "the topic has no such partition"),
+    ("too_large", "above the size limit"),
+    ("no_destination", "no rule routes it"),
+    ("unreadable", "a transform could not read it"),
+    ("invalid_payload", "payload_column does not have the configured format"),
+    ("without_payload", "payload_column is NULL or empty"),
+    ("corrupt", "its stored bytes are damaged"),
+    ("refused", "the destination refused it"),
+    ("unanswered", "the destination never answered its send"),
+];
+
+/// Further reasons for which a replay or a reroute does not send a message. No letter has them.
+const SKIP_REASONS: &[(&str, &str)] = &[
+    ("value_not_recorded", "routing reads a value that was not stored"),
+    ("dropped_by_rule", "a rule now drops such messages"),
+    ("tied_to_topic", "a TRUNCATE, or the DELETE of a row that left this topic"),
+];
+
+/// Says in words what a reason code means.
 fn explain_reason(code: &str) -> Option<&'static str> {
-    Some(match code {
-        "unknown" => "not on the allowlist",
-        "denylist" => "on the denylist, or a mirror's copy",
-        "cap" => "max_destinations was reached",
-        "invalid_name" => "not a valid stream or topic name",
-        "numeric_name" => "Iggy's clients take the name for a numeric id",
-        "circuit_open" => "the destination kept failing",
-        "partition_id_out_of_range" => "the topic has no such partition",
-        "too_large" => "above the size limit",
-        "no_destination" => "no rule routes it",
-        "unreadable" => "a transform could not read it",
-        "invalid_payload" => "payload_column does not have the configured format",
-        "without_payload" => "payload_column is NULL or empty",
-        "value_not_recorded" => "a rule reads a value that the letter does not have",
-        "dropped_by_rule" => "a rule now drops such messages",
-        "corrupt" => "its stored bytes are damaged",
-        "refused" => "the destination refused it",
-        "unanswered" => "the destination never answered its send",
-        _ => return None,
-    })
+    let mut all = LETTER_REASONS.iter().chain(SKIP_REASONS);
+    all.find(|(known, _)| *known == code).map(|(_, words)| *words)
 }
 
 /// A reason code with its explanation, such as `unknown (not on the allowlist)`.
 fn reason_text(code: &str) -> String {
     explain_reason(code).map_or_else(|| excerpt(code), |words| format!("{code} ({words})"))
+}
+
+/// A table of counts by destination or by reason, or nothing if there are none.
+fn count_table(head: [&str; 2], counts: &BTreeMap<String, u64>) -> String {
+    // A destination's name has a slash, so it is never taken for a reason code.
+    let row = |(name, count): (&String, &u64)| vec![count.to_string(), reason_text(name)];
+    let rows: Vec<Vec<String>> = counts.iter().map(row).collect();
+    if rows.is_empty() { String::new() } else { text::table(&head, &rows) + "\n" }
 }
 
 /// One field of a [`summary`], for people.
@@ -395,7 +428,7 @@ mod tests {
     #[test]
     fn every_refusal_is_explained() {
         for reason in Reason::ALL {
-            assert!(explain_reason(reason.as_str()).is_some(), "{reason:?}");
+            assert!(parse_reason(reason.as_str()).is_ok(), "{reason:?}");
         }
         assert_eq!(reason_text("unknown"), "unknown (not on the allowlist)");
     }

@@ -360,3 +360,26 @@ fn exactly_once_finds_the_acked_batches_of_a_poll_that_was_not_saved() {
     let counts = ["a", "b"].map(|topic| rig.messages("scripted", topic, 1).len());
     assert_eq!(counts, [200, 1]);
 }
+
+#[test]
+fn a_reroute_follows_the_rules_and_does_not_guess_the_destination_of_the_plug_in() {
+    let rig = Rig::new();
+    let keys = |rule: &str| {
+        format!(
+            "routing.default_stream = 'scripted'\nrouting.default_topic = 'rest'\n\
+             routing.rules = [{{ {rule} }}]"
+        )
+    };
+    rig.put("batch-1", "a {\"kind\":\"paid\"}\nb {}\n");
+    let daemon = rig.scripted("cdc", &keys("topic = 'wrong'"));
+    let misrouted = rig.messages("scripted", "wrong", 2);
+    daemon.stop();
+
+    let rule = "when = { 'header.from' = 'script' }, topic = '{field.kind}'";
+    rig.configure(&EXAMPLES.join("libscripted.so"), &keys(rule));
+    let config = rig.home.config_file().display().to_string();
+    let (code, out, _) =
+        rig.home.run(&["reroute", "p", "--from", "scripted/wrong", "--config", &config]);
+    assert!(code == 1 && out.contains("1 cannot be sent"), "{out}");
+    assert_eq!(rig.messages("scripted", "paid", 1)[0].id, misrouted[0].id);
+}

@@ -1,5 +1,6 @@
 //! Records which dead letters are *settled*, that is, replayed or discarded, in the JSON file
-//! `<state_dir>/<source>.replayed`. The commands write it, and the daemon only reads it.
+//! `<state_dir>/<source>.replayed`. The commands write it, and the daemon only reads it. A reroute
+//! records the messages that it has sent in the same way.
 //!
 //! The file lists the settled offsets instead of one position. A letter that the configuration
 //! still refuses is therefore tried again by the next replay.
@@ -31,7 +32,10 @@ pub(crate) struct Progress {
     /// By the name and creation time of each dead-letter topic that the source has had.
     topics: BTreeMap<String, BTreeMap<u32, Settled>>,
     /// The send that was about to be made. It is saved first, so that it is never made twice.
-    pub sending: Option<Sending>,
+    sending: Option<Sending>,
+    /// The sends to other partitions that were about to be made at the same time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    further_sends: Vec<Sending>,
     /// The key in `topics` of the topic that is being read.
     #[serde(skip)]
     selected: String,
@@ -128,7 +132,7 @@ impl ProgressFile {
             Ok(()) => Ok(file),
             Err(TryLockError::Error(why)) => Err(failed(why)),
             Err(TryLockError::WouldBlock) => {
-                Err(format!("another replay or discard holds {path:?}; let it end"))
+                Err(format!("another replay, reroute or discard holds {path:?}; let it end"))
             }
         }
     }
@@ -175,6 +179,18 @@ impl Progress {
 
     pub fn selected(&self) -> &str {
         &self.selected
+    }
+
+    /// Notes the sends that are about to be made.
+    pub fn set_sends(&mut self, sends: Vec<Sending>) {
+        let mut sends = sends.into_iter();
+        self.sending = sends.next();
+        self.further_sends = sends.collect();
+    }
+
+    /// Removes the noted sends, and returns them in their order.
+    pub fn take_sends(&mut self) -> Vec<Sending> {
+        self.sending.take().into_iter().chain(self.further_sends.drain(..)).collect()
     }
 
     /// Marks the letters of a send as replayed.
@@ -239,9 +255,9 @@ impl Progress {
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(data: &[u8]) -> bool {
     let Ok(mut progress) = Progress::parse(data) else { return false };
-    if let Some(sending) = progress.sending.clone() {
-        progress.add(sending);
-    }
+    let sends = progress.take_sends();
+    progress.set_sends(sends.clone());
+    sends.into_iter().for_each(|sending| progress.add(sending));
     let saved = serde_json::to_vec(&progress).expect("JSON");
     assert_eq!(Progress::parse(&saved), Ok(progress));
     true
@@ -277,6 +293,17 @@ mod tests {
         progress.add(sending);
         assert_eq!((progress.last(0), progress.last(1)), (Some((2, 22)), Some((1, 12))));
         assert_eq!(progress.settled(1).first_lacking(0), 2);
+    }
+
+    #[test]
+    fn sends_to_several_partitions_are_saved_together() {
+        let golden = include_bytes!("../../../tests/data/hooks.wave.replayed");
+        let mut progress = Progress::parse(golden).unwrap();
+        let sends = progress.take_sends();
+        assert_eq!(Vec::from_iter(sends.iter().map(|it| &*it.topic)), ["late", "early"]);
+        assert!(progress.take_sends().is_empty());
+        progress.set_sends(sends);
+        assert_eq!(serde_json::to_vec(&progress).unwrap(), golden.trim_ascii());
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Checks the topic that `replay --to` names. Admission does not apply to it, but a topic in which
-//! a letter would do harm is refused.
+//! a letter would do harm is refused. Also checks the topic that `reroute --from` names.
 
 use super::DeadLetterTopic;
 use crate::batch::TopicName;
@@ -29,6 +29,15 @@ pub(super) fn check(
         ));
     }
     Ok(to)
+}
+
+/// A reroute would send dead letters with their added headers, and without their transforms.
+pub(super) fn check_origin(config: &Config, target: &DeadLetterTopic) -> Result<(), String> {
+    let from = &target.topic;
+    if letter_writers(config, &target.cluster, from).is_empty() {
+        return Ok(());
+    }
+    Err(format!("--from {from} is a dead-letter topic; use `tidegate dead-letters replay`"))
 }
 
 /// Whether a mirror writes the topic, or would once a pattern finds its original. A pattern does

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::reader::StoredLetter;
-use super::{meant_destination, stored_reason};
+use super::{LETTER_REASONS, meant_destination, stored_reason};
 use crate::status::advice::shell_word;
 
 /// Stands for the reason of a letter that retention has removed.
@@ -63,6 +63,15 @@ impl LetterFilter {
             _ => self.offsets.clone().unwrap_or(0..u64::MAX),
         }
     }
+}
+
+/// Accepts only a reason that a letter can have, because any other would silently choose none.
+pub(crate) fn parse_reason(text: &str) -> Result<String, String> {
+    let known: Vec<&str> = LETTER_REASONS.iter().map(|(code, _)| *code).chain([EXPIRED]).collect();
+    if known.contains(&text) {
+        return Ok(text.to_owned());
+    }
+    Err(format!("expected a reason as `dead-letters list` prints it: one of {}", known.join(", ")))
 }
 
 /// Reads `7`, or `7-12`, which includes both ends.

@@ -1,5 +1,5 @@
-//! Reads a dead-letter topic up to the end that it had when the command started. The letters of
-//! its partitions are merged into the order in which the source has read them.
+//! Reads a topic up to the end that it had when the command started. The letters, or ordinary
+//! messages, of its partitions are merged into the order in which the source has read them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,13 +10,29 @@ use crate::batch::TopicName;
 use crate::control::dead_letters::progress::{Progress, is_replaced};
 use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
 use crate::iggy_wire::{MessageView, Record};
+use crate::time::UnixMicros;
 
 /// The messages of one poll.
 pub(super) const POLL_COUNT: u32 = 1000;
 /// The fewest messages of one poll, when many partitions share [`POLL_COUNT`].
 const MIN_POLL_COUNT: u32 = 16;
 
-/// A message of a dead-letter topic.
+/// The times at which messages were appended, from `since` to just before `until`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Period {
+    pub since: Option<UnixMicros>,
+    pub until: Option<UnixMicros>,
+}
+
+impl Period {
+    /// The flags that give this period, each after a space.
+    pub(super) fn flags(self) -> String {
+        let flag = |(name, time): (&str, Option<UnixMicros>)| Some(format!(" --{name} {}", time?));
+        [("since", self.since), ("until", self.until)].into_iter().filter_map(flag).collect()
+    }
+}
+
+/// A message of the topic that is read.
 pub(super) struct StoredLetter {
     pub partition: u32,
     offset: u64,
@@ -92,6 +108,38 @@ impl LetterReader {
             partitions: readers,
             pending_upstream_offsets: PendingUpstreamOffsets::default(),
         })
+    }
+
+    pub fn partitions(&self) -> u32 {
+        self.partitions.len() as u32
+    }
+
+    /// Leaves out the messages that were appended outside `period`.
+    pub async fn limit_to(
+        &mut self,
+        cluster: &AdminClient,
+        period: Period,
+    ) -> Result<(), AdminError> {
+        for PartitionReader { partition, unread, .. } in &mut self.partitions {
+            let log =
+                cluster.partition_created_at(&self.topic, *partition, self.created_at).await?;
+            if let Some(until) = period.until {
+                unread.end = log.first_since(until).await?.unwrap_or(u64::MAX).min(unread.end);
+            }
+            if let Some(since) = period.since {
+                unread.start = log.first_since(since).await?.unwrap_or(u64::MAX).min(unread.end);
+            }
+        }
+        Ok(())
+    }
+
+    /// How many of the unread messages are settled.
+    pub fn count_settled(&self, progress: &Progress) -> u64 {
+        let count = |PartitionReader { partition, unread, .. }: &PartitionReader| {
+            let lacking = progress.settled(*partition).count_lacking(unread.clone());
+            unread.end.saturating_sub(unread.start) - lacking
+        };
+        self.partitions.iter().map(count).sum()
     }
 
     /// The partitions and offsets that retention has removed before they were settled.
@@ -174,7 +222,7 @@ impl LetterReader {
         let records = log.read_from(unread.start, count).await?;
         unread.start = records.last().map_or(unread.end, Record::next_offset);
         let messages = records.iter().flat_map(Record::messages);
-        let new = messages.filter(|message| !skipped.contains(message.offset));
+        let new = messages.filter(|it| it.offset < unread.end && !skipped.contains(it.offset));
         polled.extend(new.map(|message| StoredLetter::new(*partition, &message)));
         Ok(())
     }

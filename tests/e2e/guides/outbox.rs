@@ -32,6 +32,29 @@ fn publish_by_a_captured_table_and_by_logical_message() {
 }
 
 #[test]
+fn repair_the_topics_of_an_outbox_after_a_wrong_rule() {
+    let Some(mut reader) = with_postgres("repair_the_topics_of_an_outbox") else { return };
+    reader.follow_all(Page::open("guides/outbox"));
+    let file = reader.home.path().join("tidegate.toml");
+    let right = std::fs::read_to_string(&file).expect("the guide's file");
+    let rule = "[[sources.captured.routing.rules]]";
+    let wrong = right.replacen(rule, &format!("{rule}\ntopic = 'other'\n{rule}"), 1);
+    std::fs::write(&file, wrong).expect("written");
+    reader.shell("tidegate reload");
+    reader.sql(
+        "INSERT INTO outbox (aggregate, aggregate_id, event_type, payload) VALUES \
+         ('orders', '9', 'placed', '{}'), ('users', '4', 'joined', '{}')",
+    );
+    let misrouted = arrived(&reader, "shop", "other", 2);
+    std::fs::write(&file, right).expect("written");
+
+    reader.follow_all(Page::open("guides/reroute"));
+    assert_eq!(arrived(&reader, "shop", "orders", 2)[1].id, misrouted[0].id);
+    assert_eq!(arrived(&reader, "shop", "customers", 2)[1].id, misrouted[1].id);
+    reader.stop();
+}
+
+#[test]
 fn poll_a_table_and_an_outbox() {
     let Some(mut reader) = with_postgres("poll_a_table_and_an_outbox") else { return };
     reader.follow_all(Page::open("guides/postgres-poll"));

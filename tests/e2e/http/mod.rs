@@ -8,6 +8,7 @@ mod limits;
 mod log;
 mod outcomes;
 mod requests;
+mod reroute;
 mod routing;
 mod runtime_api;
 mod senders;

@@ -1,0 +1,50 @@
+//! `tidegate reroute`: sends the messages of an ordinary topic to where the current configuration
+//! routes them, each once, and says what became of them.
+
+use serde_json::json;
+
+use super::reader::Period;
+use super::resend::{self, ResendCounts, ResendJob};
+use super::{DeadLetterOutput, DeadLetterTopic, count_table};
+use crate::fanout::dead_letter::{DROPPED_BY_RULE, VALUE_NOT_RECORDED};
+use crate::iggy_client::admin::AdminClient;
+use crate::ops::exit::{CommandFailure, Exit};
+
+const UNPROVEN_ADVICE: &str = "\nA message stays unless its payload or headers prove its topic and \
+                               partition. To send it, put a rule first that reads only stored \
+                               values, such as field.NAME or header.NAME, and reroute again.";
+
+pub(super) async fn run(
+    cluster: &AdminClient,
+    target: &DeadLetterTopic,
+    period: Period,
+    is_dry: bool,
+) -> Result<DeadLetterOutput, CommandFailure> {
+    let ResendCounts { completed, sent, kept: mut reasons, in_place, settled_before, .. } =
+        resend::run(cluster, target, ResendJob::Reroute(period), is_dry).await?;
+    // No topic lacks such a message, so it is not a finding.
+    let dropped = reasons.remove(DROPPED_BY_RULE).unwrap_or(0);
+    let kept = reasons.values().sum::<u64>();
+    let DeadLetterTopic { source, topic, .. } = target;
+    let verb = if is_dry { "would be" } else { "were" };
+    let mut text = count_table(["REROUTED", "DESTINATION"], &sent);
+    text += &count_table(["KEPT", "REASON"], &reasons);
+    text += &format!("{source}: {completed} messages of {topic} {verb} rerouted");
+    for (count, what) in [
+        (in_place, "are in the right topic"),
+        (settled_before, "were rerouted earlier"),
+        (dropped, "match a rule that drops them, and remain readable"),
+        (kept, "cannot be sent"),
+    ] {
+        text.extend((count > 0).then(|| format!("; {count} {what}")));
+    }
+    if reasons.contains_key(VALUE_NOT_RECORDED) {
+        text += UNPROVEN_ADVICE;
+    }
+    let json = json!({
+        "source": &**source, "topic": topic.to_string(), "dry_run": is_dry,
+        "rerouted": completed, "in_place": in_place, "rerouted_earlier": settled_before,
+        "dropped": dropped, "kept": kept, "destinations": sent, "reasons": reasons,
+    });
+    Ok(DeadLetterOutput { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } })
+}
