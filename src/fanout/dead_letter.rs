@@ -15,7 +15,8 @@ mod values;
 
 use twox_hash::XxHash3_64;
 
-pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
+pub(crate) use self::reroute::{KeyProof, VALUE_NOT_RECORDED};
+pub(crate) use self::restore::{DROPPED_BY_RULE, LetterRestorer, RestoredMessage};
 pub(crate) use self::values::KeptValues;
 pub(super) use self::values::{fields_for_letters, letter_header_bytes};
 use super::partition::PartitionRequest;
@@ -258,6 +259,11 @@ impl<'a> DeadLetterMessage<'a> {
         let added = all.split_off(first);
         let own_headers = &headers[..added.first().map_or(headers.len(), |it| it.start)];
         DeadLetterMessage { payload, own_headers, added }
+    }
+
+    /// A message of an ordinary topic, all of whose headers are its own.
+    pub fn ordinary(payload: &'a [u8], headers: &'a [u8]) -> DeadLetterMessage<'a> {
+        DeadLetterMessage { payload, own_headers: headers, added: Vec::new() }
     }
 
     /// One of the headers that were added.

@@ -1,8 +1,11 @@
 //! Routes a dead letter by the present configuration. The rules are those of the daemon, and this
 //! file decides which of the letter's values they may be given.
 
+mod ordinary;
+
 use std::sync::Arc;
 
+pub(crate) use self::ordinary::KeyProof;
 use super::proof::Spelling;
 use super::values::LetterReader;
 use super::{

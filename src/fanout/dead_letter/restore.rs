@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::reroute::{LetterRouter, RereadValues};
+use super::reroute::{KeyProof, LetterRouter, RereadValues};
 use super::{DeadLetterMessage, UntransformedPart};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, Transform};
@@ -16,7 +16,7 @@ use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 
 /// Why a letter stays if a rule now drops its message.
-const DROPPED_BY_RULE: &str = "dropped_by_rule";
+pub(crate) const DROPPED_BY_RULE: &str = "dropped_by_rule";
 
 /// One message that a dead letter stands for, with its place under the present configuration.
 #[derive(Debug)]
@@ -61,6 +61,17 @@ impl LetterRestorer {
     /// Sends every letter to `to`, whatever routing and admission say. `None` lets them decide.
     pub fn with_destination(self, to: Option<TopicName>) -> LetterRestorer {
         LetterRestorer { fixed_destination: to, ..self }
+    }
+
+    /// A message of an ordinary topic with its present place, or the reason why it must stay. It
+    /// has passed the transforms already.
+    pub fn reroute<'a>(
+        &self,
+        message: &DeadLetterMessage<'a>,
+        id: u128,
+    ) -> Result<(RestoredMessage<'a>, KeyProof), &'static str> {
+        let (to, partition, key) = self.router.route_ordinary(message)?;
+        Ok((RestoredMessage { id, payload: Cow::Borrowed(message.payload), to, partition }, key))
     }
 
     /// The messages of a letter with this id and origin time, or the reason why it must stay. They

@@ -44,6 +44,37 @@ fn route(routing: &str, headers: &[(&str, &str)]) -> Result<String, String> {
 }
 
 #[test]
+fn an_ordinary_row_is_routed_only_by_what_its_headers_prove() {
+    let text = describe::starter("postgres_poll", "/s").unwrap();
+    let text = text
+        .replace("stream = \"shop\"\ntopic = \"outbox\"\n", "header_columns = ['kind', 'key']\n");
+    let text = format!(
+        "{text}\n[sources.poll.routing]\ndefault_stream = 's'\ndefault_topic = 't'\n\
+         topic_column = 'kind'\npartition_key_column = 'key'"
+    );
+    let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap_or_else(|it| panic!("{it}"));
+    let restorer = LetterRestorer::new(&config.routed[0].delivery);
+    let cases: [(&[(&str, &str)], _); 6] = [
+        (&[("kind", "paid"), ("key", "7")], Ok("s/paid Proven")),
+        (&[("kind", "paid")], Ok("s/paid Missing")),
+        // The payload has the column, but nothing proves that its text is the server's.
+        (&[], Err(VALUE_NOT_RECORDED)),
+        (&[("kind", "t")], Err(VALUE_NOT_RECORDED)),
+        (&[("kind", "eu  ")], Err(VALUE_NOT_RECORDED)),
+        (&[("kind", "paid"), ("op", "T")], Err("tied_to_topic")),
+    ];
+    for (headers, expected) in cases {
+        let mut encoded = Vec::new();
+        for (key, value) in headers {
+            encode_header(&mut encoded, key, value);
+        }
+        let routed = restorer.reroute(&DeadLetterMessage::ordinary(ROW.as_bytes(), &encoded), 1);
+        let routed = routed.map(|(message, key)| format!("{} {key:?}", message.to));
+        assert_eq!(routed, expected.map(str::to_owned), "{headers:?}");
+    }
+}
+
+#[test]
 fn a_row_follows_the_present_routing_or_stays() {
     let by_id = "partition_key_column = 'part'\npartition_key_encoding = 'partition_id'\n\
                  topic_defaults.partitions_count = 4";

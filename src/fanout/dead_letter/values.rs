@@ -9,7 +9,7 @@
 use super::proof::Spelling;
 use super::{DeadLetterMessage, MATCH, MAX_MATCH_BYTES, ROUTED_BY, RULE, routed_by};
 use crate::config::rules::{Cause, OPERATIONS, RoutingValue, RuleValue, ValueKind};
-use crate::config::{DeliveryPlan, JsonType, Selector, TableName, Transform};
+use crate::config::{DeliveryPlan, JsonType, Selector, Transform};
 use crate::fanout::admission::LONGEST_NAME;
 use crate::fanout::rules::message::{FieldBuffers, MessageReader, topic_level};
 use crate::fanout::rules::{Undecided, ValueReader};
@@ -170,7 +170,7 @@ impl DeadLetterMessage<'_> {
 }
 
 /// A value that a letter has given, with its kind.
-type Found = (ValueKind, Vec<u8>);
+pub(super) type Found = (ValueKind, Vec<u8>);
 
 fn found(text: Option<impl Into<Vec<u8>>>) -> Found {
     text.map_or((ValueKind::NULL, Vec::new()), |text| (ValueKind::Text, text.into()))
@@ -214,7 +214,8 @@ impl<'l, 'a> LetterReader<'l, 'a> {
         self.values[value.number] = Some(found(Some(text)));
     }
 
-    fn look_up(&self, name: &RoutingValue) -> Option<Found> {
+    /// The value with this name, if the letter proves it.
+    pub fn look_up(&self, name: &RoutingValue) -> Option<Found> {
         let letter = self.letter;
         if letter.lacks(name) {
             return None;
@@ -242,15 +243,19 @@ impl<'l, 'a> LetterReader<'l, 'a> {
     /// Finds a value that no rule read when the letter was written, where the letter proves it.
     fn infer(&self, name: &RoutingValue) -> Option<Found> {
         let letter = self.letter;
-        let table = || {
-            let own = || TableName::parse(str::from_utf8(letter.own_header("table")?).ok()?).ok();
-            letter.table().or_else(own)
-        };
+        // A logical message has no table. The header `table` of a row lacks the schema.
+        let no_table = || (letter.own_header("op") == Some(b"M")).then(|| found(None::<&[u8]>));
         match name {
             RoutingValue::Column(column) => self.column(column),
             RoutingValue::Part(selector) => self.part(selector),
-            RoutingValue::Schema => Some(found(table().map(|table| table.schema))),
-            RoutingValue::Table => Some(found(table().map(|table| table.name))),
+            RoutingValue::Schema => {
+                letter.table().map(|it| found(Some(it.schema))).or_else(no_table)
+            }
+            RoutingValue::Table => {
+                let recorded = letter.table().map(|table| table.name.into_bytes());
+                let name = recorded.or_else(|| Some(letter.own_header("table")?.to_vec()));
+                name.map(|name| found(Some(name))).or_else(no_table)
+            }
             RoutingValue::Op => {
                 let letter = letter.own_header("op")?;
                 let mut all = OPERATIONS.into_iter();
@@ -321,12 +326,24 @@ impl<'l, 'a> LetterReader<'l, 'a> {
         named
             .or_else(|| {
                 let is_header = self.plan.columns.headers.iter().any(|header| header == name);
-                Some(found(Some(letter.own_header(name).filter(|_| is_header)?)))
+                Some(found(Some(
+                    letter.own_header(name).filter(|text| is_header && is_unconverted(text))?,
+                )))
             })
             .or_else(|| {
                 letter.proven_column(name, &[Spelling::Same, Spelling::Converted]).map(found)
             })
     }
+}
+
+/// Whether the rules read a column as this text of the server, whatever its type is. A header does
+/// not say the type, and the rules read a boolean, `char(n)`, JSON, `bytea` or `money` differently.
+fn is_unconverted(text: &[u8]) -> bool {
+    let is_of_money = |byte: &u8| matches!(*byte, b'$' | b',' | b' ' | 0x80..);
+    let may_be_money = text.iter().any(u8::is_ascii_digit) && text.iter().any(is_of_money);
+    let may_be_other =
+        matches!(text, b"t" | b"f" | b"null" | [b'"', ..] | [b'\\', b'x', ..] | [.., b' ']);
+    !may_be_money && !may_be_other
 }
 
 impl ValueReader for LetterReader<'_, '_> {

@@ -6,13 +6,15 @@ use serde_json::json;
 use super::reader::Period;
 use super::resend::{self, ResendCounts, ResendJob};
 use super::{DeadLetterOutput, DeadLetterTopic, count_table};
-use crate::fanout::dead_letter::{DROPPED_BY_RULE, VALUE_NOT_RECORDED};
+use crate::fanout::dead_letter::{DROPPED_BY_RULE, SET_ASIDE, VALUE_NOT_RECORDED};
 use crate::iggy_client::admin::AdminClient;
 use crate::ops::exit::{CommandFailure, Exit};
 
 const UNPROVEN_ADVICE: &str = "\nA message stays unless its payload or headers prove its topic and \
-                               partition. To send it, put a rule first that reads only stored \
-                               values, such as field.NAME or header.NAME, and reroute again.";
+                               partition; a column counts only if it was in header_columns. To \
+                               send the others, copy the configuration file, route by stored \
+                               values such as field.NAME or header.NAME there, and try that copy \
+                               with --config and --dry-run.";
 
 pub(super) async fn run(
     cluster: &AdminClient,
@@ -23,7 +25,8 @@ pub(super) async fn run(
     let ResendCounts { completed, sent, kept: mut reasons, in_place, settled_before, .. } =
         resend::run(cluster, target, ResendJob::Reroute(period), is_dry).await?;
     // No topic lacks such a message, so it is not a finding.
-    let dropped = reasons.remove(DROPPED_BY_RULE).unwrap_or(0);
+    let withheld: u64 =
+        [DROPPED_BY_RULE, SET_ASIDE].into_iter().filter_map(|it| reasons.remove(it)).sum();
     let kept = reasons.values().sum::<u64>();
     let DeadLetterTopic { source, topic, .. } = target;
     let verb = if is_dry { "would be" } else { "were" };
@@ -33,7 +36,7 @@ pub(super) async fn run(
     for (count, what) in [
         (in_place, "are in the right topic"),
         (settled_before, "were rerouted earlier"),
-        (dropped, "match a rule that drops them, and remain readable"),
+        (withheld, "match a rule that drops them or sets them aside, but remain readable"),
         (kept, "cannot be sent"),
     ] {
         text.extend((count > 0).then(|| format!("; {count} {what}")));
@@ -44,7 +47,7 @@ pub(super) async fn run(
     let json = json!({
         "source": &**source, "topic": topic.to_string(), "dry_run": is_dry,
         "rerouted": completed, "in_place": in_place, "rerouted_earlier": settled_before,
-        "dropped": dropped, "kept": kept, "destinations": sent, "reasons": reasons,
+        "withheld": withheld, "kept": kept, "destinations": sent, "reasons": reasons,
     });
     Ok(DeadLetterOutput { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } })
 }

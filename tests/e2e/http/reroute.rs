@@ -54,7 +54,7 @@ fn misrouted_messages_are_copied_once_in_order_and_with_their_ids() {
 
     let report = reroute(&rig, "", 0);
     assert_eq!(report["destinations"], expected);
-    assert_eq!([&report["in_place"], &report["dropped"], &report["kept"]], [1, 1, 0]);
+    assert_eq!([&report["in_place"], &report["withheld"], &report["kept"]], [1, 1, 0]);
     let report = reroute(&rig, "", 0);
     assert_eq!([&report["rerouted"], &report["rerouted_earlier"]], [0, 3]);
     assert_eq!(rig.payloads("paid"), [event("paid", 0), event("paid", 4)]);
