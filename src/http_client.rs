@@ -2,7 +2,6 @@
 //! document. A client follows no redirect and uses no proxy, so it talks only to the host that the
 //! configuration names.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;

@@ -41,7 +41,7 @@ fn findings(config: &Config, sources: &[SourceKey], running: bool) -> Vec<Findin
     // Only the clusters of a mirror can have a risk, and its topics may be very many.
     for mirror in plan.mirrors.iter_mut().map(Arc::make_mut) {
         mirror.topics.clear();
-        mirror.selection.patterns.clear();
+        Arc::make_mut(&mut mirror.selection).patterns.clear();
     }
     let mut findings = online::check(&plan, &saved.files, running || saved.has_members);
     for source in &plan.routed {
