@@ -25,6 +25,8 @@ use crate::time::{Millis, UnixMicros};
 /// Iggy has stalled if it has stored nothing for this long. The time is short, because a broker's
 /// default queue of 1,000 messages can fill within a fraction of a second.
 const STALLED_AFTER: Duration = Duration::from_millis(50);
+/// Without a spool, a stall is a suspected loss, which one slow sync of Iggy must not cause.
+const STALLED_WITHOUT_SPOOL_AFTER: Duration = Duration::from_millis(500);
 /// How long the next write waits for the broker to refill its window. With a window of 20 messages,
 /// the number of messages in each sync decides whether the spool keeps up.
 const REFILL_WAIT: Duration = Duration::from_millis(2);
@@ -227,7 +229,9 @@ impl Backlog {
     /// Starts the clock if messages wait for Iggy. Returns when the next write may become due.
     pub fn handle_timeout(&mut self, now: Millis) -> Option<Millis> {
         let is_waiting = self.delivered < self.end;
-        self.stalled_at = is_waiting.then(|| self.stalled_at.unwrap_or(now + STALLED_AFTER));
+        let has_spool = self.max_spool_bytes > 0;
+        let patience = if has_spool { STALLED_AFTER } else { STALLED_WITHOUT_SPOOL_AFTER };
+        self.stalled_at = is_waiting.then(|| self.stalled_at.unwrap_or(now + patience));
         self.write_delay.take_if(|(until, _)| *until <= now);
         let stalled_at = self.stalled_at.filter(|at| *at > now);
         let delayed_until = self.write_delay.map(|(until, _)| until);
@@ -252,6 +256,11 @@ impl Backlog {
     pub fn obstacle(&self, now: Millis) -> Option<SpoolObstacle> {
         let oldest = self.chunks.front().filter(|_| self.needs_spool(now))?;
         self.obstacle_for(oldest).or(self.has_write_failed.then_some(SpoolObstacle::WriteFailed))
+    }
+
+    /// When the oldest unsafe message arrived.
+    pub fn waiting_since(&self) -> Option<UnixMicros> {
+        self.chunks.front().map(|chunk| chunk.arrived_at)
     }
 
     /// Whether further messages from the broker would go to the spool.

@@ -248,7 +248,7 @@ impl Mqtt {
                 self.in_flight.expect_copies(cx.now.mono);
             }
             let period = |cause| BacklogPeriod { cause, from: arrived_at, to: cx.now.wall };
-            if waited >= BACKLOG_AFTER {
+            if waited >= BACKLOG_AFTER || self.spool.is_obstructed() {
                 self.overflow.suspect(period(BacklogCause::SlowDelivery));
             } else if self.in_flight.undelivered() >= self.plan.receive_maximum.into() {
                 self.overflow.suspect(period(BacklogCause::FullWindow));

@@ -26,6 +26,7 @@ pub(super) enum BacklogCause {
     FullWindow,
     FullSpool,
     FailedSpool,
+    NoSpool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +101,7 @@ impl OverflowRisk {
             BacklogCause::FullWindow => "receive_maximum messages were unacknowledged",
             BacklogCause::FullSpool => "the spool had reached max_spool_bytes",
             BacklogCause::FailedSpool => "the spool could not be written",
+            BacklogCause::NoSpool => "the source had to wait for Iggy without a spool",
         };
         Some(format!("messages from {from} to {to} may be missing, because {cause}, and {loss}"))
     }

@@ -19,6 +19,13 @@ pub(super) struct SpoolHealth {
     obstacle: Option<SpoolObstacle>,
 }
 
+impl SpoolHealth {
+    /// Whether messages have had to wait at the broker in the last turn.
+    pub fn is_obstructed(&self) -> bool {
+        self.obstacle.is_some()
+    }
+}
+
 impl Mqtt {
     /// The first connection waits for the spool, because new messages must follow those in it.
     pub(super) fn open_spool_and_dial(&mut self, cx: &mut SourceCtx<'_>) {
@@ -116,7 +123,7 @@ impl Mqtt {
         self.report_spool_obstacle(cx);
     }
 
-    /// Records a suspected loss as soon as the spool stops taking messages.
+    /// Records a suspected loss as soon as neither Iggy nor the spool takes messages.
     fn report_spool_obstacle(&mut self, cx: &mut SourceCtx<'_>) {
         let obstacle = self.backlog.obstacle(cx.now.mono);
         if std::mem::replace(&mut self.spool.obstacle, obstacle) == obstacle {
@@ -125,9 +132,12 @@ impl Mqtt {
         let cause = match obstacle {
             Some(SpoolObstacle::Full) => BacklogCause::FullSpool,
             Some(SpoolObstacle::WriteFailed) => BacklogCause::FailedSpool,
-            _ => return,
+            Some(SpoolObstacle::Disabled) => BacklogCause::NoSpool,
+            // Such a message stops the source with an error of its own.
+            Some(SpoolObstacle::UnspoolableMessage) | None => return,
         };
-        self.overflow.suspect(BacklogPeriod { cause, from: cx.now.wall, to: cx.now.wall });
+        let from = self.backlog.waiting_since().unwrap_or(cx.now.wall);
+        self.overflow.suspect(BacklogPeriod { cause, from, to: cx.now.wall });
         self.report_overflow_risk(cx);
     }
 }

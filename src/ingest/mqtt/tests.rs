@@ -538,6 +538,23 @@ fn a_full_or_failing_spool_acknowledges_nothing_and_is_a_suspected_loss() {
 }
 
 #[test]
+fn without_a_spool_an_outage_is_a_suspected_loss_while_it_lasts() {
+    let mut rig = subscribed("max_spool_bytes = 0");
+    rig.offer(0, message(1, 0));
+    assert_eq!((rig.stall(), rig.reason()), (vec![], reason::RUNNING));
+    rig.advance(1);
+    assert_eq!((rig.sent(), rig.reason()), (vec![], reason::POSSIBLE_DROPS));
+    assert!(rig.source.condition().1.contains("without a spool"));
+    assert_eq!(rig.producer.outcomes.take_new_losses().len(), 1);
+    rig.now.wall.0 += 500_000;
+    rig.source.acked(1);
+    rig.sent();
+    rig.offer(1, message(2, 0));
+    let end = format!("to {} may be missing", rig.now.wall);
+    assert!(rig.source.condition().1.contains(&end));
+}
+
+#[test]
 fn nothing_is_spooled_in_a_group_or_without_its_payload() {
     let group = "[coordination]\netcd = ['http://127.0.0.1:1']\ngroup = 'g'\nmember = 'a'";
     for (keys, defect) in [(group, None), ("", Some(Box::new(Defect::TooLarge(2 << 20))))] {
