@@ -173,7 +173,8 @@ pub(super) fn letters_seeds() -> Vec<Vec<u8>> {
     ] {
         encode_header(&mut letter, key, value);
     }
-    vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec()]
+    let wave = include_bytes!("../../tests/data/hooks.wave.replayed").to_vec();
+    vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec(), wave]
 }
 
 /// Reading a spool file makes progress, and an intact span consists of whole entries.

@@ -12,7 +12,7 @@ use super::identity::capture_only;
 use super::{Identities, few};
 use crate::config::{ColumnReader, Decoder, NamedColumn, Operations, Risk, TableName};
 use crate::ingest::postgres::columns::named::{absent, is_column};
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::fix::Fix;
 
 /// The most findings about single tables.
