@@ -184,6 +184,19 @@ fn an_ordered_snapshot_keeps_its_order_and_its_ids_across_kills() {
 }
 
 #[test]
+fn an_unknown_order_column_has_advice_that_keeps_the_condition() {
+    let stage = stage(5, "'x'", "");
+    let mut daemon = stage.streaming();
+    let start = ["snapshot", "--source", "shop", "--table", "public.t", "--where=id = 3"];
+    command(&stage, &[&start[..], &["--order-by", "bdoy"]].concat());
+    let advice = stage.reason(&mut daemon, "snapshot_blocked")["advice"].to_string();
+    assert!(advice.contains("--source shop --table public.t --where='id = 3'`"), "{advice}");
+    assert_eq!(command(&stage, &start).0, 0);
+    assert_eq!(selected(&stage.wait_for(&mut daemon, "rows", 1)), [3]);
+    daemon.stop();
+}
+
+#[test]
 fn changes_in_the_window_replace_rows_and_those_without_their_toast_value_are_read_again() {
     for keys in ["streaming = \"on\"", "decoder = \"test_decoding\""] {
         let stage = stage(6, "repeat(n::text, 3000)", keys);

@@ -11,7 +11,8 @@ use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
 use crate::ingest::postgres_cdc::setup::{IS_COLUMN_SENT, LOCK_TIMEOUT, published_tables};
 use crate::pg_wire::oid;
 use crate::pg_wire::query::{Rows, quote_literal};
-use crate::status::advice::sql_name;
+use crate::statefile::snapshots::TableSnapshot;
+use crate::status::advice::{shell_word, sql_name};
 
 const WHAT: &str = "the table of a snapshot";
 
@@ -191,11 +192,11 @@ const ORDER_SCHEMA: &str = "SELECT s.nspname FROM pg_catalog.pg_opclass o \
 pub(crate) fn validate_ordered(
     table: &TableName,
     filter: &ColumnFilter,
-    order_by: Option<&str>,
+    snapshot: &TableSnapshot,
     answer: &[Rows],
 ) -> Result<SnapshotLayout, Finding> {
     let layout = validate(table, filter, answer)?;
-    let Some(name) = order_by else { return Ok(layout) };
+    let Some(name) = snapshot.reading.order_by.as_deref() else { return Ok(layout) };
     let is_read = layout.columns.iter().any(|column| column.is_read && column.name == name);
     let Some(row) = records(WHAT, answer).find(|row| is_read && row.value("column") == Some(name))
     else {
@@ -203,7 +204,7 @@ pub(crate) fn validate_ordered(
             "snapshot_order",
             format!("{table} has no column {name:?} that the capture sends"),
             "a column for --order-by, spelled as Postgres stores its name",
-            "request the snapshot again with another column, or without --order-by",
+            other_order(table, snapshot.condition.as_deref()),
         ));
     };
     let column = KeyColumn {
@@ -214,6 +215,17 @@ pub(crate) fn validate_ordered(
         operator_schema: row.text("order_schema")?,
     };
     Ok(SnapshotLayout { order_by: Some(column), ..layout })
+}
+
+/// The requests that replace a snapshot whose order column is unusable. They keep its `condition`,
+/// because consumers would otherwise get rows that nobody has asked for.
+fn other_order(table: &TableName, condition: Option<&str>) -> Fix {
+    let word = shell_word(&table.to_string());
+    let flag = condition.map(|it| format!(" --where={}", shell_word(it))).unwrap_or_default();
+    let command =
+        format!("tidegate snapshot --config <config> --source <source> --table {word}{flag}");
+    Fix::from(format!("replace the request, with the right column: `{command} --order-by COLUMN`"))
+        .or(format!("if the order does not matter, replace it with `{command}`"))
 }
 
 /// The layout in the answer to [`describe_sql`], or why the table cannot be read.

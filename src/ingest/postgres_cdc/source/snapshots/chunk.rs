@@ -215,7 +215,8 @@ impl SnapshotChunk {
             Some(ChunkEnd::LongOrderValue) => {
                 return Err(ScanEnd::failed(format!(
                     "snapshot_order: a value of the order column has more than \
-                     {MAX_ORDER_VALUE_BYTES} bytes; request the snapshot again with another column"
+                     {MAX_ORDER_VALUE_BYTES} bytes; repeat `tidegate snapshot` with another \
+                     column or without --order-by, which replaces this request"
                 )));
             }
             // The time limit counts from the first row if the chunk can end after any row. A chunk
