@@ -25,8 +25,6 @@ pub(crate) struct CaptureSettings {
     pub accepted_risks: super::AcceptedRisks,
     /// Publication. Default: the name of the slot.
     pub publication: String,
-    /// Whether another publication may give repeated rows other ids, which is an accepted risk.
-    pub may_renumber_rows: bool,
     /// The tables to publish.
     pub tables: TableSelection,
     /// Output plugin.

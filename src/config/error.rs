@@ -1,5 +1,6 @@
 //! Configuration errors, with their location and advice.
 
+use std::collections::HashSet;
 use std::fmt;
 
 /// A position in the file. Lines and columns start at 1, and columns count characters.
@@ -71,9 +72,12 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    /// Sorts the findings by file and position.
+    /// Sorts the findings by file and position, and drops the repeats from a key that several
+    /// readers have read.
     pub(crate) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
         findings.sort_by(|a, b| (&a.file, a.at).cmp(&(&b.file, b.at)));
+        let mut known = HashSet::new();
+        findings.retain(|finding| known.insert(finding.to_string()));
         ConfigErrors { findings, is_remote: false }
     }
 

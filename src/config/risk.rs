@@ -27,6 +27,8 @@ pub(crate) enum Risk {
     NullableTrackingColumn,
     /// New rows fall below a poller's cursor, because their tracking values do not increase.
     UnorderedTrackingColumn,
+    /// The sequence of a poller's tracking column gives values long before or after their turn.
+    UnorderedSequence,
     /// The broker has a session under an MQTT source's default `client_id`, and the source has no
     /// saved state of it.
     ForeignSession,
@@ -67,6 +69,7 @@ const CODES: &[(&str, Risk)] = &[
     ("row_security", Risk::RowSecurity),
     ("nullable_tracking_column", Risk::NullableTrackingColumn),
     ("unordered_tracking_column", Risk::UnorderedTrackingColumn),
+    ("unordered_sequence", Risk::UnorderedSequence),
     ("foreign_session", Risk::ForeignSession),
     ("numeric_name", Risk::NumericName),
     ("letter_without_payload", Risk::LetterWithoutPayload),
@@ -220,7 +223,7 @@ mod tests {
     fn a_mistyped_code_is_an_error() {
         let code = CODES[0].0;
         let error = accepted(&format!("['{code}x']")).unwrap_err();
-        assert!(error.contains(&format!("did you mean {code:?}?")), "{error}");
+        assert_eq!(error.matches(&format!("did you mean {code:?}?")).count(), 1, "{error}");
     }
 
     /// The errors of a file that ends with these tables.

@@ -183,6 +183,18 @@ fn ids_that_are_used_again_between_two_polls_are_read_and_updated_rows_are_not()
 }
 
 #[test]
+fn a_requested_snapshot_without_updates_is_refused() {
+    let stage = stage("postgres_cdc", "capture_operations = ['INSERT']");
+    let daemon = stage.streaming();
+    let config = stage.home.config_file().display().to_string();
+    let (code, out, errors) =
+        stage.home.run(&["snapshot", "shop", "--table", "orders", "--config", &config]);
+    let said = out + &errors;
+    assert!(code != 0 && said.contains("snapshot_without_updates"), "{said}");
+    daemon.stop();
+}
+
+#[test]
 fn an_accepted_snapshot_without_updates_warns_in_the_log() {
     let keys = "snapshot = 'initial'\ncapture_operations = ['INSERT']\n\
                 accept_risks = ['snapshot_without_updates']";

@@ -52,6 +52,13 @@ pub(crate) struct PollerPlan {
     pub upstream: PollerUpstream,
 }
 
+impl PollerPlan {
+    /// The host of `url`.
+    pub(crate) fn host(&self) -> Option<String> {
+        origin(&self.url).map(|(_, host, _)| host)
+    }
+}
+
 /// How a source logs in with each request.
 #[derive(Debug)]
 pub(crate) enum PollerLogin {

@@ -31,7 +31,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
     let has_initial_snapshot = policy(section, "snapshot", &[("never", false), ("initial", true)]);
-    if has_initial_snapshot && operations.is_some_and(|it| !it.update) {
+    let is_outbox = section.has("payload_column");
+    if has_initial_snapshot && !is_outbox && operations.is_some_and(|it| !it.update) {
         refuse_snapshot_without_updates(section);
     }
     let max_repair_bytes = read_max_repair_bytes(section, has_initial_snapshot);
@@ -66,7 +67,6 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         may_adopt_slot: section.has("slot") || delivery.accepted_risks.has(Risk::ForeignSlot),
         accepted_risks: delivery.accepted_risks.clone(),
         publication,
-        may_renumber_rows: delivery.accepted_risks.has(Risk::PublicationChanged),
         tables,
         decoder,
         streaming,

@@ -74,8 +74,13 @@ impl Finding {
     /// Whether it refuses a set-up that would lose, falsify or leak data. Some of those cannot be
     /// accepted, or only by a key of their own, and so have no [`Risk`].
     pub(crate) fn is_risk(&self) -> bool {
-        const WITHOUT_RISK: [&str; 4] =
-            ["column_rule", "hidden_column", "routing_column", "row_move_identity"];
+        const WITHOUT_RISK: [&str; 5] = [
+            "column_rule",
+            "hidden_column",
+            "routing_column",
+            "row_move_identity",
+            "tracking_order",
+        ];
         self.level >= Level::Wait
             && (Risk::of_code(self.code).is_some() || WITHOUT_RISK.contains(&self.code))
     }

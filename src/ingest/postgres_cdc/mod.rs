@@ -27,6 +27,7 @@ pub(crate) mod membership;
 pub(crate) mod migrations;
 pub(crate) mod partitions;
 pub mod position;
+pub(crate) mod publication_change;
 pub(crate) mod schemas;
 pub mod setup;
 pub(crate) mod snapshot;

@@ -6,7 +6,7 @@ use super::columns::excluded_key;
 use super::key::CursorKey;
 use super::progress::TableIdentity;
 use super::sql::table_name;
-use super::tracking::{HELD_ROWS, TrackingRule};
+use super::tracking::TrackingRule;
 use super::{risks, settings};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, Risk, TableName};
 use crate::ingest::postgres::columns::named;
@@ -328,51 +328,27 @@ impl PolledLayout {
         }
     }
 
-    /// The guarantee that is active, and what may lose rows or time.
+    /// The guarantee that is active, and what may cost time or stop the table.
     pub fn findings(&self, plan: &PollPlan) -> Vec<Finding> {
         let table = &self.table;
         let tracking = self.tracking();
-        let mut findings = vec![match self.late_commit_hole(plan) {
+        let guarantee = match self.late_commit_hole(plan) {
+            None if plan.is_destructive() => "is delivered".to_owned(),
             None => {
-                let mut found = format!("{table}: a row that commits late is delivered");
-                if !plan.is_destructive() {
-                    found += &format!(", if writers take {:?} from its default", tracking.name());
-                }
-                Finding::new(Level::Info, "late_commits", found, "", "")
+                format!("is delivered, if writers take {:?} from its default", tracking.name())
             }
-            Some((cause, fix)) => {
-                let found = format!(
-                    "{table}: a row that commits late can be missed: {cause}; look_back is {:?}",
-                    self.rule.look_back
-                );
-                Finding::new(Level::Warning, "late_commits", found, "", format!("{fix}{NO_CURSOR}"))
-            }
-        }];
+            Some(cause) if !risks::is_ordered(self) => format!("can be missed: {cause}"),
+            Some(cause) => format!(
+                "is awaited for look_back ({:?}), and then sought by a count of recent rows: \
+                 {cause}",
+                self.rule.look_back
+            ),
+        };
+        let found = format!("{table}: a row that commits late {guarantee}");
+        let mut findings = vec![Finding::new(Level::Info, "late_commits", found, "", "")];
         let mut warn = |code, found: String, fix: String| {
             findings.push(Finding::new(Level::Warning, code, found, "", fix));
         };
-        if !(plan.is_destructive() || tracking.is("is_increasing") || tracking.defaults_to_clock())
-        {
-            let found = format!(
-                "no default makes {:?} of {table} increase, and rows below the cursor are \
-                 never read",
-                tracking.name()
-            );
-            let fix = format!(
-                "unless the application writes increasing values, {INCREASING}, or {NO_CURSOR}"
-            );
-            warn("tracking_order", found, fix);
-        }
-        let is_unreadable = tracking.get("readable_sequence").is_none();
-        if !plan.is_destructive() && tracking.is("is_increasing") && is_unreadable {
-            let found = format!(
-                "the role cannot read the sequence of {:?} of {table}, so over {HELD_ROWS} rows \
-                 that lie ahead of it would hide later ones",
-                tracking.name()
-            );
-            let fix = format!("`GRANT SELECT ON SEQUENCE {} TO <role>`", tracking.text("sequence"));
-            warn("sequence_unreadable", found, fix);
-        }
         if !self.is_indexed() && tracking.is("is_table") {
             let found = format!("no index of {table} begins with {:?}", tracking.name());
             let columns = self.identity.key_columns.join(", ");
@@ -388,37 +364,31 @@ impl PolledLayout {
         findings
     }
 
-    /// Why a tracking value can fall below the floor, and the fix that keeps the cursor.
-    fn late_commit_hole(&self, plan: &PollPlan) -> Option<(String, &'static str)> {
+    /// Why a tracking value can fall below the floor.
+    fn late_commit_hole(&self, plan: &PollPlan) -> Option<String> {
         let tracking = self.tracking();
         let name = tracking.name();
         let is_clock = tracking.defaults_to_clock();
         Some(match self.sequence() {
             _ if plan.is_destructive() => return None,
             _ if tracking.is("is_standby") => {
-                ("a standby does not show the open transactions".into(), "poll the primary, or ")
+                "a standby does not show the open transactions".into()
             }
             _ if plan.custom_query.is_some() => {
-                ("custom_query may return a row only after the cursor has passed it".into(), "")
+                "custom_query may return a row only after the cursor has passed it".into()
             }
-            _ if tracking.is("is_written_elsewhere") => (
-                "it is a view, a foreign table or the target of a subscription".into(),
-                "poll the table that is written, or ",
-            ),
+            _ if tracking.is("is_written_elsewhere") => {
+                "it is a view, a foreign table or the target of a subscription".into()
+            }
             Some(_) if tracking.is("is_ascending") => return None,
-            Some(_) => (
-                format!("the sequence of {name:?} caches or skips values, descends or cycles"),
-                "ALTER SEQUENCE to CACHE 1 NO CYCLE INCREMENT 1, or ",
-            ),
+            Some(_) => {
+                format!("the sequence of {name:?} caches or skips values, descends or cycles")
+            }
             None if is_clock && tracking.text("typname") == "timestamptz" => return None,
-            None if is_clock => (
-                format!("{name:?} is {}, which repeats local times", tracking.text("sql_type")),
-                "make it timestamptz, or ",
-            ),
-            None => (
-                format!("no sequence or clock of the database is the default of {name:?}"),
-                "track an identity column or a timestamptz DEFAULT now(), or ",
-            ),
+            None if is_clock => {
+                format!("{name:?} is {}, which repeats local times", tracking.text("sql_type"))
+            }
+            None => format!("no sequence or clock of the database is the default of {name:?}"),
         })
     }
 }

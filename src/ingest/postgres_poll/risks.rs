@@ -22,6 +22,7 @@ pub(super) fn of_definition(plan: &PollPlan, layout: &PolledLayout) -> Option<Fi
     // A view cannot declare NOT NULL, so each probe looks for such rows instead.
     let is_nullable = tracking.is("is_table") && !tracking.is("attnotnull");
     let needs_order = !plan.is_destructive();
+    let has_unordered_sequence = tracking.is("is_increasing") && !tracking.is("is_ascending");
     if tracking.is("has_row_security") && refuses(Risk::RowSecurity) {
         let found = format!(
             "row security of {table} applies to the role, so the rows that it hides would never \
@@ -32,6 +33,8 @@ pub(super) fn of_definition(plan: &PollPlan, layout: &PolledLayout) -> Option<Fi
         Some(nullable(table, tracking))
     } else if needs_order && !is_ordered(layout) && refuses(Risk::UnorderedTrackingColumn) {
         Some(unordered(table, tracking))
+    } else if needs_order && has_unordered_sequence && refuses(Risk::UnorderedSequence) {
+        Some(unordered_sequence(table, tracking))
     } else {
         None
     }
@@ -107,6 +110,24 @@ fn unordered(table: &TableName, tracking: &CatalogColumn) -> Finding {
     );
     let fix = Fix::setting(INCREASING).or(Fix::setting(NO_CURSOR));
     refusal(Risk::UnorderedTrackingColumn, found, fix)
+}
+
+/// A session or an application can keep a reserved block of values for any time, so its rows can
+/// arrive behind all those that the poller still counts.
+fn unordered_sequence(table: &TableName, tracking: &CatalogColumn) -> Finding {
+    let found = format!(
+        "the sequence of {:?} of {table} caches or skips values, or cycles, so a new row can get \
+         a value far below the cursor and would never be sent",
+        tracking.name()
+    );
+    // An application that reserves blocks would give an id twice after a change of the increment.
+    let fix = Fix::sql(format!(
+        "if no writer relies on the sequence's increment or cycle, as an ORM that reserves ids \
+         does, run `ALTER SEQUENCE {} CACHE 1 INCREMENT 1 NO CYCLE`",
+        tracking.text("sequence")
+    ));
+    let fix = fix.or(Fix::setting(INCREASING)).or(Fix::setting(NO_CURSOR));
+    refusal(Risk::UnorderedSequence, found, fix)
 }
 
 fn refusal(risk: Risk, found: String, remedies: Fix) -> Finding {

@@ -18,7 +18,7 @@ use crate::pg_wire::time_text::unix_micros;
 const DEFAULT_LOOK_BACK: Duration = Duration::from_secs(30);
 /// Where neither a clock nor a sequence tells which values lie ahead, this many of the greatest
 /// ones never settle. So a few rows that are far ahead do not move the cursor.
-pub(super) const HELD_ROWS: usize = 100;
+const HELD_ROWS: usize = 100;
 const UTC_NOW: &str = "(now() AT TIME ZONE 'UTC')";
 const HOUR: Duration = Duration::from_secs(3600);
 /// The two parts of a version: the `xmin`, and the values.

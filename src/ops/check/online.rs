@@ -14,6 +14,7 @@ mod database;
 pub(crate) mod dry_run;
 mod files;
 mod gateway;
+mod host_names;
 mod inventory;
 mod nodes;
 mod number_columns;
@@ -38,7 +39,7 @@ use crate::control::saved::routed_start;
 use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::SlotOwnership;
-use crate::ingest::postgres_cdc::table_record;
+use crate::ingest::postgres_cdc::{publication_change, table_record};
 use crate::ingest::source::SourceError;
 use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::check::used_destinations;
@@ -148,6 +149,9 @@ fn upstream_findings(
     inventory: &Inventory,
     running: bool,
 ) -> Vec<Finding> {
+    if let Some(risk) = host_names::clear_text_finding(routed) {
+        return vec![risk];
+    }
     let RoutedPlan { delivery, source, .. } = routed;
     match source {
         SourcePlan::Poller(plan) => Vec::from_iter(poller_finding(delivery, plan)),
@@ -156,10 +160,19 @@ fn upstream_findings(
         SourcePlan::RoutedMirror(plan) => {
             routed::upstream_cluster_findings(delivery, plan, inventory)
         }
+        SourcePlan::PostgresCdc(_) => Vec::from_iter(publication_finding(routed, state, running)),
         // The inventory asks the databases, and the other kinds have no upstream to ask.
-        SourcePlan::PostgresCdc(_) | SourcePlan::PostgresPoll(_) => Vec::new(),
+        SourcePlan::PostgresPoll(_) => Vec::new(),
         SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => Vec::new(),
     }
+}
+
+/// The state of a running capture does not show yet whether its stop will be orderly.
+fn publication_finding(source: &RoutedPlan, files: &StateFiles, running: bool) -> Option<Finding> {
+    let (saved, _) = saved_slot(source, files)?;
+    let may_repeat = !running && !saved.clean_stop;
+    let found = publication_change::finding(source.capture()?, &saved, may_repeat)?;
+    routed::judged(&source.delivery, &found, None)
 }
 
 fn has_patterns(mirror: &MirrorPlan) -> bool {

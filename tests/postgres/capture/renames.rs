@@ -194,6 +194,10 @@ fn another_publication_is_refused_while_rows_may_come_again() {
     let other = format!("publication = \"other\"\n{BOUND}");
     stage.streaming().kill();
     stage.source.clone_from(&other);
+    let file = stage.home.config_file();
+    std::fs::write(&file, stage.config()).expect("a configuration file");
+    let (code, said, _) = stage.home.run(&["check", "--config", &file.to_string_lossy()]);
+    assert!(code == 1 && said.contains("publication_changed"), "{said}");
     // The orderly stop of a refused source must not end the doubt.
     for _ in 0..2 {
         let mut daemon = stage.start();

@@ -21,18 +21,17 @@ fn check_names_the_guarantee_of_each_table() {
          create table own (id int, k int primary key); insert into own values (null, 1)"
     );
     let tables = ["orders", "identity", "cached", "pooled", "copy", "own"];
-    let keys = format!("tables = {tables:?}\n{BOUND}accept_risks = ['nullable_tracking_column']");
+    let accepted = "accept_risks = ['nullable_tracking_column', 'unordered_sequence']";
+    let keys = format!("tables = {tables:?}\n{BOUND}{accepted}");
     let (code, said) = check(&stage_with(&sql, &keys));
     assert_eq!(code, 0, "{said}");
     for words in [
         "public.orders: a row that commits late is delivered",
         "public.identity: a row that commits late is delivered, if writers take \"id\" from its",
-        "public.pooled: a row that commits late can be missed",
-        "public.copy: a row that commits late can be missed",
-        "public.cached: a row that commits late can be missed",
-        "CACHE 1",
-        "public.own: a row that commits late can be missed",
-        "of public.own increase, and rows below the cursor are never read",
+        "public.pooled: a row that commits late is awaited for look_back",
+        "public.copy: a row that commits late is awaited for look_back",
+        "public.cached: a row that commits late is awaited for look_back",
+        "public.own: a row that commits late is awaited for look_back",
         "no index of public.own",
         "rows of public.own with NULL",
     ] {

@@ -15,6 +15,7 @@ fn check_and_the_start_refuse_each_risk_until_it_is_accepted() {
              insert into orders values (2, {value})"
         )
     };
+    let identity = |options: &str| format!("int generated always as identity ({options})");
     let by_at = "tracking_column = 'at'\n";
     let hidden = format!("{ORDERS}; insert into orders values (1), (2); {HIDE_ODD_ROWS}");
     for (risk, sql, keys) in [
@@ -22,6 +23,8 @@ fn check_and_the_start_refuse_each_risk_until_it_is_accepted() {
         ("nullable_tracking_column", nullable.to_owned(), ""),
         ("unordered_tracking_column", with_id("uuid", "gen_random_uuid()"), by_at),
         ("unordered_tracking_column", with_id("text", "'a'"), by_at),
+        ("unordered_sequence", with_id(&identity("cache 20"), "default"), by_at),
+        ("unordered_sequence", with_id(&identity("increment 50"), "default"), by_at),
     ] {
         let mut stage = stage(&sql, keys);
         restrict(&mut stage, "select on orders");
@@ -33,6 +36,20 @@ fn check_and_the_start_refuse_each_risk_until_it_is_accepted() {
         daemon.stop();
         assert!(stage.got("orders").is_empty());
         stage.source += &format!("accept_risks = ['{risk}']");
+        expect(&stage, &mut stage.start(), [2]);
+    }
+}
+
+#[test]
+fn a_plain_table_needs_only_select_and_gets_no_warning_of_lost_rows() {
+    for column in ["serial", "timestamp not null default now()"] {
+        let sql = format!(
+            "create table orders (id int, at {column} primary key); insert into orders values (2)"
+        );
+        let mut stage = stage(&sql, "tracking_column = 'at'");
+        restrict(&mut stage, "select on orders");
+        let (code, said) = check(&stage);
+        assert!(code == 0 && !said.contains("warning: sources.shop: "), "{column}: {said}");
         expect(&stage, &mut stage.start(), [2]);
     }
 }

@@ -11,7 +11,7 @@ use super::QueryResult;
 use super::sessions::{CaptureQueryPurpose, CaptureSession};
 use super::snapshots::TableSnapshots;
 use crate::batch::KnownTable;
-use crate::config::{CaptureSettings, EnvelopePlan, TableName};
+use crate::config::{CaptureSettings, EnvelopePlan, Risk, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows, Staleness};
@@ -274,6 +274,16 @@ impl TableCopies {
                         request without --truncate"
                 .to_owned());
         }
+        if !is_dismissal && self.refuses_snapshots() {
+            return Err(format!(
+                "capture_operations lacks UPDATE, so the snapshot would miss a row whose key is \
+                 changed meanwhile, or any updated row of a table without a key; give each table \
+                 a replica identity, and then add UPDATE to capture_operations and to the \
+                 publication; or accept the risk with {} in [sources.{}]",
+                self.plan.accepted_risks.line_with(Risk::SnapshotWithoutUpdates),
+                self.plan.key
+            ));
+        }
         if request.truncates {
             self.migrations.request_repair(&request.table)?;
             cx.request(Action::SaveBeforeSending);
@@ -291,6 +301,14 @@ impl TableCopies {
         snapshots.truncates.may_be_due = true;
         self.needs_query = true;
         Ok(())
+    }
+
+    /// Only its UPDATE delivers a row that moves into a chunk that was already read. The rows of an
+    /// outbox are events, which keep their keys.
+    fn refuses_snapshots(&self) -> bool {
+        !self.plan.operations.update
+            && !matches!(self.plan.envelope, EnvelopePlan::Column { .. })
+            && !self.plan.accepted_risks.has(Risk::SnapshotWithoutUpdates)
     }
 
     /// Takes the steps of repairs that the batches `below` this one have completed.

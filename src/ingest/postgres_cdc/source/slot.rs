@@ -10,7 +10,7 @@ use hashbrown::HashSet;
 use super::copies::TableCopies;
 use super::progress::WalProgress;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{CaptureSettings, Decoder, Risk, TableName};
+use crate::config::{CaptureSettings, Decoder, TableName};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
@@ -26,7 +26,7 @@ use crate::ingest::postgres_cdc::setup::{
     Gap, LOCK_TIMEOUT, Saved, SetupSettings, SlotOwnership, TableNameQuery, failover, fixes,
 };
 use crate::ingest::postgres_cdc::unwritable::{self, UnwritableTable};
-use crate::ingest::postgres_cdc::{Position, SetupDone, Unfinished, lineage};
+use crate::ingest::postgres_cdc::{Position, SetupDone, Unfinished, lineage, publication_change};
 use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
@@ -606,31 +606,14 @@ impl SavedReplicationSlot {
         self.sent_until = UNKNOWN_END;
     }
 
-    /// Refuses another publication while rows may be sent again. An id contains the row's ordinal
-    /// among those that the publication sends of its transaction, so the ids could shift.
+    /// Refuses another publication while rows may be sent again.
     fn check_publication(&self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        let was = &self.capture_state.publication;
-        let now = &self.plan.publication;
-        let repeats = self.may_repeat() || self.capture_state.unfinished.is_some();
-        if !repeats || was == now || self.uses_test_decoding() {
-            return Ok(());
+        match publication_change::finding(&self.plan, &self.capture_state, self.may_repeat()) {
+            Some(finding) if finding.level == Level::Refusal => return Err(refused(finding)),
+            Some(finding) => cx.warn(format!("{}: {finding}", finding.code)),
+            None => {}
         }
-        let risk = Risk::PublicationChanged;
-        let found = format!(
-            "rows after {} may have been sent through publication {was:?}, and {now:?} can give \
-             their ids to other rows, which a consumer that drops repeated ids would lose",
-            Lsn(self.capture_state.end_lsn)
-        );
-        if self.plan.may_renumber_rows {
-            cx.warn(format!("{}: {found}", risk.code()));
-            return Ok(());
-        }
-        let fix = Fix::setting(
-            "restore the earlier `publication` and its `tables` in [sources.<source>] and \
-             <reload>; change them again when the capture has caught up and holds no row",
-        );
-        let fix = fix.or(Fix::setting(risk.acceptance()));
-        Err(refused(Finding::refusal(risk.code(), found, "", fix)))
+        Ok(())
     }
 
     /// Tells the router which routing columns the tables had before this start.

@@ -60,7 +60,7 @@ pub(super) fn findings(
 }
 
 /// `daemon` is the application name of the daemon, if one runs.
-fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Finding> {
+pub(super) fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Finding> {
     // The position of a running capture is read from its file, not from here.
     if daemon.is_some() && found.code == "slot_without_position" {
         return None;
