@@ -38,7 +38,9 @@ impl Advice {
     fn steps(&self) -> Vec<(&str, &str)> {
         let pieces: Vec<&str> = self.0.split('`').skip(1).collect();
         pieces
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .map(|pair| (pair[0], pair[1]))
             .filter(|it| it.0.contains(' '))
             .collect()

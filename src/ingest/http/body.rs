@@ -68,7 +68,7 @@ fn payloads(submission: &Submission) -> impl Iterator<Item = &[u8]> {
         let line = &text[std::mem::replace(&mut start, end + 1)..end];
         line.strip_suffix(b"\r").unwrap_or(line)
     });
-    let whole = Some(body).filter(|_| !is_lines && !body.is_empty());
+    let whole = (!is_lines && !body.is_empty()).then_some(body);
     lines.filter(|line| !line.trim_ascii().is_empty()).chain(whole)
 }
 

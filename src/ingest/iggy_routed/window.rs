@@ -194,7 +194,7 @@ impl RequestWindow {
         let SentRequest { purpose, asked_at, .. } = self.in_flight.remove(&ticket)?;
         let delivery = Delivery { reply_bytes: Some(answer.polled_bytes()), ..*delivery };
         let is_answered = !matches!(answer, LinkAnswer::Failed(..));
-        self.lanes.end_poll(now, ticket, Some(delivery).filter(|_| is_answered));
+        self.lanes.end_poll(now, ticket, is_answered.then_some(delivery));
         let purpose = purpose?;
         let took = now.mono.since(asked_at);
         self.round_trip = Some(self.round_trip.map_or(took, |least| least.min(took)));

@@ -277,7 +277,7 @@ fn require_accepts_nothing_but_tls() {
     let no_tls = begun(StartupSslMode::Require).ssl_answer(b'N', false);
     assert_eq!(no_tls, Err(StartupError::TlsRefused { earlier: None }));
     for ssl in [StartupSslMode::Prefer, StartupSslMode::Require] {
-        for byte in [b'S', b'N'] {
+        for byte in *b"SN" {
             assert_eq!(begun(ssl).ssl_answer(byte, true), Err(StartupError::Injected));
         }
         let in_trouble = begun(ssl).ssl_answer(b'E', true).unwrap_err();

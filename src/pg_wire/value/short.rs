@@ -42,7 +42,7 @@ pub fn json_short(
 /// A bit for each byte that is not a digit.
 #[inline(always)]
 fn no_digits(block: &[u8; SHORT]) -> u32 {
-    let [zero, nine] = [b'0', b'9'].map(|digit| i8x16::splat(digit.cast_signed()));
+    let [zero, nine] = b"09".map(|digit| i8x16::splat(digit.cast_signed()));
     (lanes(block).simd_lt(zero) | lanes(block).simd_gt(nine)).to_bitmask()
 }
 

@@ -183,7 +183,7 @@ impl BacklogHistory {
     }
 
     pub fn handle_oldest(&mut self, oldest: OldestMessage) {
-        self.oldest = Some(oldest).filter(|_| !self.arrivals.is_empty());
+        self.oldest = (!self.arrivals.is_empty()).then_some(oldest);
     }
 
     pub fn figures(&self, now: Now, retention: Retention) -> LagFigures {

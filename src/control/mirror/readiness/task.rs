@@ -32,7 +32,7 @@ impl ReadinessWatch {
         plan: &MirrorPlan,
         offsets: Option<RepeatedCheck>,
     ) -> Option<ReadinessStatus> {
-        let own = Some(self.checked.borrow()).filter(|_| is_standby(plan))?;
+        let own = is_standby(plan).then(|| self.checked.borrow())?;
         let mut report = offsets.as_ref().map(RepeatedCheck::report).unwrap_or_default();
         report.extend(own.report());
         if offsets.is_none() {

@@ -245,7 +245,7 @@ impl WatchedTopic {
         let adds_up = counts.fold(0, u64::saturating_add) == totals.messages;
         let since =
             if has_changed || is_new_total { now } else { self.inconsistent_since.unwrap_or(now) };
-        self.inconsistent_since = Some(since).filter(|_| !adds_up);
+        self.inconsistent_since = (!adds_up).then_some(since);
         self.partitions = partitions;
         self.seen_at = Some(lookup.asked_at);
         has_changed
@@ -259,7 +259,7 @@ impl WatchedTopic {
     ) -> Option<BTreeMap<u32, Option<u64>>> {
         let Some(reported) = self.reported else {
             let ends = partitions.iter().map(|row| (row.id, Some(row.end())));
-            return Some(ends.collect()).filter(|_| !partitions.is_empty());
+            return (!partitions.is_empty()).then(|| ends.collect());
         };
         let is_resized = reported.messages == totals.messages && reported.bytes != totals.bytes;
         if is_resized || !reported.is_same_topic(totals) {
@@ -281,7 +281,7 @@ impl WatchedTopic {
         TopicChange {
             new_partition_count: is_new.then_some(totals.partitions),
             topic: self.name.clone(),
-            created_at: Some(totals.created_at).filter(|_| totals != TopicTotals::default()),
+            created_at: (totals != TopicTotals::default()).then_some(totals.created_at),
             new_messages: totals.messages.saturating_sub(before.messages),
             new_bytes: totals.bytes.saturating_sub(before.bytes),
             partitions,

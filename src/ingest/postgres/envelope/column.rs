@@ -233,7 +233,7 @@ pub(crate) fn write_decoded_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), 
         return Err(EXPECTED);
     }
     out.reserve(digits.len() / 2);
-    for pair in digits.chunks_exact(2) {
+    for pair in digits.as_chunks::<2>().0 {
         let high = hex_digit_value(pair[0]).ok_or(EXPECTED)?;
         let low = hex_digit_value(pair[1]).ok_or(EXPECTED)?;
         out.push(high << 4 | low);

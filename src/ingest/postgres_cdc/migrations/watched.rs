@@ -241,7 +241,7 @@ impl WatchedTable {
             first_xid: Some(first_xid).filter(|xid| *xid > 1),
             fingerprint: Some(fingerprint).filter(|it| *it != Fingerprint::default()),
             sent_key: Some(sent_key).filter(|key| *key != 0),
-            staleness: Some(staleness).filter(|_| is_stale),
+            staleness: is_stale.then_some(staleness),
             repair: Repair::from_saved(flags & IS_REQUESTED != 0),
             is_in_doubt: flags & IS_IN_DOUBT != 0,
             // An older release does not say whether a TRUNCATE has preceded the snapshot.
