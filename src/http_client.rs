@@ -108,7 +108,7 @@ pub(crate) fn config_with_roots(timeout: Duration, roots: &[CertificateDer<'_>])
     let roots = roots.iter().map(|der| Certificate::from_der(der).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots))
-        .unversioned_rustls_crypto_provider(crate::net::tls::crypto_provider());
+        .unversioned_rustls_crypto_provider(crate::tls_provider::crypto_provider());
     Agent::config_builder()
         .tls_config(tls.build())
         .timeout_global(Some(timeout))

@@ -24,7 +24,6 @@ pub use crate::net::error::Place;
 pub use crate::net::pg::conn::{PgConn, PgConnSpec};
 pub use crate::net::pg::link::{PgLink, PgLinkError};
 pub use crate::net::resolve::{Resolver, ResolverThread};
-pub use crate::net::tls::crypto_provider;
 pub use crate::ops::statedir::StateDir;
 pub use crate::os::allocator::Allocator;
 pub use crate::os::child::send_signal;
@@ -36,6 +35,7 @@ pub use crate::shard::event::{Input, Output};
 pub use crate::shard::pipeline::paths::Pacing;
 pub use crate::shard::pipeline::{Pipeline, PipelineConfig};
 pub use crate::state_dir::read_state_files;
+pub use crate::tls_provider::crypto_provider;
 
 use crate::batch::FeedId;
 use crate::config::{Config, SystemSecrets};

@@ -105,4 +105,5 @@ pub mod statefile;
 mod text_file;
 pub mod time;
 mod tls_errors;
+mod tls_provider;
 mod workers;

@@ -121,6 +121,7 @@ fn perform(
     let observer = Observer::new(plan, &args.config, cache.clone(), draining.clone());
     let observer = Rc::new(RefCell::new(observer));
     let shown = observer.clone();
+    let reload = ReloadOptions { signal: reload_signal, observer: observer.clone(), refuse_risks };
     let options = ControlOptions {
         sizing,
         runtimes,
@@ -128,11 +129,7 @@ fn perform(
         blocking_calls,
         stop: vec![stop, panicked],
         draining,
-        reload: Some(ReloadOptions {
-            signal: reload_signal,
-            observer: observer.clone(),
-            refuse_risks,
-        }),
+        reload: Some(reload),
         publish: Box::new(move |snapshots, findings| {
             shown.borrow_mut().publish(snapshots, findings);
             progress.iter().for_each(NullSink::show);

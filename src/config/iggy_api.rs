@@ -99,7 +99,7 @@ mod tests {
     fn errors(admin: &str, connector: &str) -> String {
         let source = "kind = \"random\"\nto = \"w\"\nstream = \"s\"\ntopic = \"t\"";
         let text = format!(
-            "[daemon]\nstate_dir = \"/s\"\n[admin]\nlisten = \"192.0.2.1:8081\"\n{admin}\n\
+            "[daemon]\nstate_dir = \"/s\"\n[admin]\nlisten = \"10.0.0.1:8081\"\n{admin}\n\
              [clusters.w]\naddress = \"h:1\"\ntoken = \"t\"\n[sources.a]\n{source}\n\
              [sources.b]\n{source}\niggy_connector = {{ {connector} }}\n"
         );

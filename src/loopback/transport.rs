@@ -43,7 +43,7 @@ pub(super) fn tls_config(chain: &str, key: &str) -> io::Result<Arc<ServerConfig>
     let chain = chain.ok_or_else(|| invalid("no PEM certificate".into()))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| invalid("no unencrypted PEM private key".into()))?;
-    let config = ServerConfig::builder_with_provider(crate::net::tls::crypto_provider())
+    let config = ServerConfig::builder_with_provider(crate::tls_provider::crypto_provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
     config.map(Arc::new).map_err(|error| {

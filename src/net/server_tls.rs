@@ -25,7 +25,7 @@ pub(crate) fn load(files: &TlsFiles) -> Result<TlsAcceptor, String> {
     let chain = chain.ok_or_else(|| format!("cert_file {cert_file:?} holds no PEM certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(read("key_file", key_file)?.expose().as_bytes())
         .map_err(|_| format!("key_file {key_file:?} holds no unencrypted PEM private key"))?;
-    let provider = super::tls::crypto_provider();
+    let provider = crate::tls_provider::crypto_provider();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

@@ -157,7 +157,8 @@ mod tests {
     fn a_certificate_from_before_1970_has_a_binding() {
         let mut params = rcgen::CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(1960, 1, 1);
-        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let certificate = params.self_signed(&key).unwrap();
         let der = certificate.der();
         assert_eq!(server_end_point(der), Some(Sha256::digest(der).to_vec()));
     }

@@ -158,7 +158,7 @@ fn each_bad_key_of_a_field_transform_is_one_error() {
         (add("key = \"k\", value.computed = \"uuid_v5\""), "\"uuid_v5\" is unknown here"),
         (add("key = \"k\", value.static = 1, condition = \"always\""), "condition: unknown key"),
         (pattern("key_pattern.regex = \"(\""), "does not compile: unclosed group"),
-        (pattern("key_pattern.regex = \"(.{999}){999}\""), "size limit"),
+        (pattern("key_pattern.regex = \"(.{999}){999}\""), "needs more memory"),
         (pattern("key_pattern.start_with = \"a\""), "did you mean \"starts_with\"?"),
         (pattern("value_pattern = \"is_nul\""), "did you mean \"is_null\"?"),
         (pattern("value_pattern.less_than = \"1\""), "expected: a number"),
@@ -221,7 +221,8 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let unfollowed = format!("{CAPTURE}routing.on_row_moved = 'update_only'\n");
     let unfollowed = unfollowed + &route("data.kind");
     assert_one_error(&unfollowed, "DELETE has no data.kind");
-    assert_eq!(warned(&format!("accept_risks = ['unrouted_delete']\n{unfollowed}")), "");
+    let accepting = HEAD.replace("numeric_name", "unrouted_delete") + &unfollowed;
+    assert!(Config::parse(&accepting, "t.toml", &SystemSecrets).unwrap().warnings.is_empty());
     assert!(warned(&format!("{CAPTURE}{}", route("old_data.a"))).contains("INSERT has no"));
     assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
     let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");

@@ -494,6 +494,8 @@ fn the_spool_is_used_only_while_iggy_stalls_and_the_ack_follows_its_sync() {
     let (position, entries) = appended(&rig.stall());
     assert_eq!(rig.sent(), []);
     rig.spool_event(SpoolEvent::Appended(Ok(())));
+    assert_eq!(rig.spool_requests(), [SpoolRequest::Release(position)]);
+    rig.spool_event(SpoolEvent::Released(Ok(())));
     assert_eq!(rig.sent(), [puback(2)]);
     rig.source.acked(2);
     assert_eq!(rig.spool_requests(), [SpoolRequest::Release(position + entries.len() as u64)]);

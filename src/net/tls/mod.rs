@@ -30,18 +30,13 @@ use crate::ingest::pg_io::TlsFault;
 use crate::pg_wire::end_point;
 use crate::text_file::{self, TextFileError};
 use crate::tls_errors::{self, TlsPeer};
+use crate::tls_provider::crypto_provider;
 
 /// The largest file of certificates or keys, in bytes.
 const FILE_LIMIT: u64 = 16 << 20;
 
 /// Certificates of the host, read once per process.
 static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = OnceLock::new();
-
-/// The algorithms of every TLS connection. They include no post-quantum key exchange.
-#[expect(deprecated, reason = "rustls prefers aws-lc, a large C library that lengthens the build")]
-pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 /// How much of the server's identity is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

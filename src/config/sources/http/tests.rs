@@ -40,7 +40,7 @@ fn the_defaults_are_the_documented_ones() {
 
 #[test]
 fn a_source_needs_a_secret_or_the_explicit_permission_on_every_address() {
-    for host in ["127.0.0.1", "[::1]", "localhost", "0.0.0.0", "[::]", "192.0.2.1", "h.example"] {
+    for host in ["127.0.0.1", "[::1]", "localhost", "0.0.0.0", "[::]", "10.0.0.1", "h.example"] {
         let listen = format!("listen = \"{host}:8100\"\n");
         assert_refused(&[&listen], "allow_unauthenticated = true in [sources.s0]");
         assert_refused(&[&format!("{listen}allow_unauthenticated = false")], "anyone can post");
@@ -105,7 +105,7 @@ fn wrong_values_are_refused_without_showing_a_secret() {
 #[test]
 fn endpoints_are_checked_and_open_no_other_path() {
     let id = format!("endpoint_id = \"{}\"", "5".repeat(32));
-    let with = |entries: &str| format!("listen = \"192.0.2.1:8100\"\nendpoints = [{entries}]");
+    let with = |entries: &str| format!("listen = \"10.0.0.1:8100\"\nendpoints = [{entries}]");
     let plain = with(&format!("{{ {id} }}"));
     let plan = parse(&[&plain, &with("")]).unwrap();
     assert!(plan.path.is_none() && !format!("{plan:?}").contains("5555"));

@@ -11,9 +11,6 @@
 //!
 //! A table without a key is read in the order of its file, and a row is its own key in step 3.
 //! A request may name an *order column*, which precedes the key in the order and in the cursor.
-//!
-//! [`catalog`] validates a table, [`sql`] writes the statements, [`window`] holds the changes that
-//! a chunk may not see, and [`queue`] holds the tables with their cursors.
 
 pub(crate) mod catalog;
 pub(super) mod queue;

@@ -308,12 +308,8 @@ impl SnapshotChunk {
                 Verdict::Send => {
                     encoder.ids().fixed = id_seed.map(|seed| snapshot_row_id(seed, wire));
                     let number = (self.head, self.count | ORDINAL_FLAG);
-                    result = rows.append(
-                        (&mut cx.batch, encoder),
-                        (key, values),
-                        number,
-                        oversized_bytes,
-                    );
+                    let sink = (&mut cx.batch, &mut *encoder);
+                    result = rows.append(sink, (key, values), number, oversized_bytes);
                     if result.is_err() {
                         break;
                     }

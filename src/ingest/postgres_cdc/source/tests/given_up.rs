@@ -197,7 +197,8 @@ fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
 #[test]
 fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
     let routing = "routing = { topic_column = 'note', default_stream = 's', default_topic = 't', \
-                   on_truncate = 'one_partition', on_row_moved = 'update_only' }";
+                   on_truncate = 'one_partition', on_row_moved = 'update_only' }\n\
+                   accept_risks = ['routing_identity']";
     let mut world = World::streaming(&plan_without_destination("shop", routing));
     let kept = vec![table(), begin(0x3800), row(b"\x07"), commit(0x3800, 0x3820)];
     world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
