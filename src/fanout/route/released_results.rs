@@ -1,9 +1,12 @@
 //! Checks that the released routing keys give the results of release 0.7.0.
 //!
 //! Seeded configurations and messages pass the batch writer, and the dead letters are then replayed
-//! under a second configuration. Each line of the golden file is the hash of a hundred transcripts,
-//! and was recorded with that release's router. With `TIDEGATE_TEST_TRANSCRIPTS=1` and
-//! `--nocapture`, the test prints the transcripts, so that those of two commits can be compared.
+//! under a second configuration. Each line of the golden file is the hash of a hundred transcripts.
+//! They are those of that release, except that letters have the headers `tidegate_columns.N`, and
+//! that the second configuration routes only by the values that those headers prove.
+//!
+//! With `TIDEGATE_TEST_TRANSCRIPTS=1` and `--nocapture`, the test prints the transcripts, so that
+//! those of two commits can be compared.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
