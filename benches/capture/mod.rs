@@ -27,6 +27,7 @@ const CONFIG: &str = r#"
     slot = "slot"
     publication = "pub"
     tables = ["public.orders"]
+    capture_operations = ["INSERT"]
     envelope = "record"
     require_durable = "warn"
     [sources.bench.routing]

@@ -248,6 +248,11 @@ impl Destinations {
         &self.entries[id.index()]
     }
 
+    /// The entry with this id, or `None` if the id is only claimed by a list that is not appended.
+    pub fn get(&self, id: DestId) -> Option<&Destination> {
+        self.entries.get(id.index())
+    }
+
     /// The entry with this id, for modification.
     pub fn at_mut(&mut self, id: DestId) -> &mut Destination {
         &mut self.entries[id.index()]

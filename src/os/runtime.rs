@@ -9,6 +9,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use io_uring::opcode::{RenameAt, UnlinkAt};
 use io_uring::{IoUring, Probe};
@@ -98,6 +99,18 @@ impl Runtimes {
     }
 }
 
+/// Runs `work`, which must close what it opens, on a runtime that ends with it.
+pub fn run_on_own_runtime<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
+    runtime.block_on(async {
+        let result = work.await;
+        // The tasks behind the closed connections need another turn to end. A task that is still
+        // waiting when its runtime is dropped leaks its descriptors and those of the runtime.
+        monoio::time::sleep(Duration::from_millis(2)).await;
+        result
+    })
+}
+
 /// A ring with COOP_TASKRUN, without it on kernels before 5.19.
 fn ring() -> io::Result<Runtime> {
     // Probe before monoio does, because its own probe hides the error.
@@ -138,8 +151,6 @@ fn cause(error: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -51,7 +51,6 @@ pub(in crate::config) fn read(
     section: &Section<'_>,
     tables: &TableSelection,
 ) -> Option<TableTemplate> {
-    warn_of_literal_placeholders(section);
     let routing = section.peek_table("routing").filter(is_set)?;
     let is_rival = |key: &&str| routing.has(key);
     for key in ["topic_column", "stream_column", "default_topic"].into_iter().filter(is_rival) {
@@ -120,24 +119,5 @@ fn check_tables(routing: &Section<'_>, template: &TableTemplate, tables: &TableS
         let advice = "write \"{schema}.{table}\", or let consumers read the header `table`";
         let seen = format!("{shared} can share a topic");
         routing.warn(KEYS[1], words(seen, "one topic for each table", advice));
-    }
-}
-
-/// Warns of a placeholder in a key that takes a literal name.
-fn warn_of_literal_placeholders(section: &Section<'_>) {
-    let warn = |table: &Section<'_>, key: &str| {
-        let text = table.value(key).and_then(|value| value.get_ref().as_str());
-        if let Some(text) = text.filter(|text| text.contains(SCHEMA) || text.contains(TABLE)) {
-            let seen = format!("{:?} is a literal name, the same for every table", short(text));
-            let advice = "for one topic for each table, write stream_template and topic_template \
-                          in [sources.<name>.routing] instead";
-            table.warn(key, words(seen, "a name without placeholders", advice));
-        }
-    };
-    for key in ["stream", "topic"] {
-        warn(section, key);
-        if let Some(routing) = section.peek_table("routing") {
-            warn(&routing, &format!("default_{key}"));
-        }
     }
 }

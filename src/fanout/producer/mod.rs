@@ -427,7 +427,7 @@ impl Producer {
 
     /// Whether `require_durable` refuses this destination's topic.
     pub(crate) fn refuses_as_volatile(&self, dest: DestId) -> bool {
-        self.destinations.at(dest).is_volatile
+        self.destinations.get(dest).is_some_and(|entry| entry.is_volatile)
     }
 
     /// The number of batches closed so far, which is also the number of the open batch.

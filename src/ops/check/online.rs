@@ -45,7 +45,7 @@ use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::check::used_destinations;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
-use crate::os::runtime::{IoDriver, Runtimes};
+use crate::os::runtime::run_on_own_runtime;
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -60,10 +60,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     let mirrors: Vec<Option<Vec<FeedState>>> =
         plan.mirrors.iter().map(|source| saved_of(source, files)).collect();
     let saved = saved_positions(plan, files, mirrors.clone(), running);
-    let taken = Runtimes::new(IoDriver::Epoll)
-        .build()
-        .and_then(|(mut runtime, _)| runtime.block_on(ask(plan, saved)));
-    let (selected, inventory) = match taken {
+    let (selected, inventory) = match run_on_own_runtime(ask(plan, saved)) {
         Ok(answers) => answers,
         Err(error) => {
             let expected = "a socket and a thread to resolve names";

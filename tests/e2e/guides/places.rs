@@ -28,7 +28,7 @@ const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w.
 /// The calls of these programs that use no address outside the configuration and the block.
 const CALL: &str =
     r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
-const COMMANDS: [&str; 21] = [
+const COMMANDS: [&str; 22] = [
     "abandon-batch",
     "check",
     "config convert",
@@ -38,6 +38,7 @@ const COMMANDS: [&str; 21] = [
     "migrate",
     "plan",
     "reload",
+    "reroute",
     "resume",
     "route",
     "run",

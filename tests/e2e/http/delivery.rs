@@ -128,7 +128,7 @@ fn a_topic_that_acks_from_memory_is_refused_at_the_start_until_it_is_replaced() 
     let timing = "ack_timeout = '1h'\nretry_interval = '50ms'\nmax_retry_interval = '50ms'";
     let rig = Rig::new(&format!("{timing}\n{BOUND}"));
     assert!(rig.broker.create_topic("hooks", "all", 1));
-    let daemon = rig.start();
+    let daemon = Daemon::start_written(&rig.home, &[]);
     let shows = |words: &str| rig.run(&["status"]).1.contains(words);
     eventually(limit(), "a refusal", || when(shows("Degraded (not_durable)")));
     rig.post("", "refused").assert(503, "not_durable");

@@ -274,8 +274,10 @@ fn a_listener_with_tls_serves_only_tls_and_bad_files_refuse_the_start() {
 /// The service manager restarts the daemon after exit code 1, but not after 2.
 #[test]
 fn an_address_that_the_machine_does_not_have_yet_is_no_error_of_the_configuration() {
-    let rig = Rig::new(&format!("{BOUND}\ntoken = \"t\""));
+    let accept = "accept_risks = ['clear_text_credentials']\n";
+    let rig = Rig::new(&format!("{accept}{BOUND}\ntoken = \"t\""));
     let text = std::fs::read_to_string(rig.home.config_file()).unwrap();
+    let text = text.replace("[admin]\n", &format!("[admin]\n{accept}"));
     for own in [rig.port.address(), rig.home.admin()] {
         // This range is reserved for documentation, so binding to it fails.
         let late = text.replace(&own.to_string(), "192.0.2.1:8100");

@@ -171,7 +171,7 @@ fn plan(choice: u8) -> RoutedPlan {
         "[daemon]\nstate_dir = \"s\"\n[clusters.b]\naddress = \"c:1\"\ntoken = \"t\"\n\
          [sources.test]\nkind = \"postgres_cdc\"\nto = \"b\"\ntables = [\"public.orders\"]\n\
          connection = \"postgresql://tidegate@localhost/shop\"\nslot = \"slot\"\n\
-         publication = \"pub\"\nstream = \"s\"\ntopic = \"t\"\n{more}"
+         publication = \"pub\"\nstream = \"s\"\ntopic = \"t\"\nrequire_durable = \"warn\"\n{more}"
     );
     Config::parse(&text, "x", &Nothing).unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
 }

@@ -60,18 +60,7 @@ pub fn answer(sql: &str, slot: u64, end: u64) -> Vec<Rows> {
     } else if sql.starts_with("WITH asked") {
         &table
     } else if sql.contains("a.attname AS column") {
-        &[
-            ("schema", "public"),
-            ("name", "orders"),
-            ("is_full", "f"),
-            ("column", "id"),
-            ("number", "1"),
-            ("type_name", "integer"),
-            ("type_oid", "23"),
-            ("is_long", "f"),
-            ("generated", "f"),
-            ("key", "t"),
-        ]
+        return rows(&[&column("id", "1"), &column("tenant", "2"), &column("event_type", "3")]);
     } else if sql.contains("wal_level") {
         &[
             ("version", "150018"),
@@ -91,7 +80,29 @@ pub fn answer(sql: &str, slot: u64, end: u64) -> Vec<Rows> {
     } else {
         return Vec::new();
     };
-    let columns = record.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let value = |value: &str| (value != NULL).then(|| value.to_owned());
-    vec![Rows { columns, rows: vec![record.iter().map(|(_, v)| value(v)).collect()] }]
+    rows(&[record])
+}
+
+/// A column of the table, whose key is `id`.
+fn column<'a>(name: &'a str, number: &'a str) -> [(&'a str, &'a str); 10] {
+    let is_key = name == "id";
+    [
+        ("schema", "public"),
+        ("name", "orders"),
+        ("is_full", "f"),
+        ("column", name),
+        ("number", number),
+        ("type_name", if is_key { "integer" } else { "text" }),
+        ("type_oid", if is_key { "23" } else { "25" }),
+        ("is_long", "f"),
+        ("generated", "f"),
+        ("key", if is_key { "t" } else { "f" }),
+    ]
+}
+
+fn rows(records: &[&[(&str, &str)]]) -> Vec<Rows> {
+    let columns = records[0].iter().map(|(name, _)| (*name).to_owned()).collect();
+    let value = |(_, value): &(&str, &str)| (*value != NULL).then(|| (*value).to_owned());
+    let rows = records.iter().map(|record| record.iter().map(value).collect()).collect();
+    vec![Rows { columns, rows }]
 }

@@ -190,7 +190,11 @@ fn nothing_is_sent_to_a_node_of_another_cluster() {
         assert_eq!(strange, 0, "{kind}");
     }
     let lines = daemon.lines();
-    let told = |line: &String| line.contains("is left alone") && line.contains("as created at");
+    // The comparison of the nodes' lists can find the stranger before a send meets it.
+    let told = |line: &String| {
+        line.contains("is left alone") && line.contains("as created at")
+            || line.contains("belongs to another cluster")
+    };
     // On 0.10 the route leads to the primary at once, and not past the stranger.
     let searches = brokers.down.server_version() == tidegate::loopback::ServerVersion::V0_9;
     assert!(!searches || lines.iter().any(told), "{}", lines.join("\n"));

@@ -309,7 +309,7 @@ fn check_explains_mistakes_in_templates_and_exclusions() {
     let by =
         |topic: &str| format!("routing = {{ stream_template = 's', topic_template = '{topic}' }}");
     for (tables, keys, words) in [
-        ("'a'", "stream = 's'\ntopic = '{table}'".to_owned(), "is a literal name"),
+        ("'a'", "stream = 's'\ntopic = '{table}'".to_owned(), "topic does not expand {table}"),
         ("'a'", by("{tabel}"), "unknown placeholder"),
         ("'a'", by("${table}"), "write {table} without a $"),
         ("'a'", by("$table"), "write {table}"),

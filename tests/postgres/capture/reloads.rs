@@ -49,6 +49,7 @@ fn a_risk_refuses_the_reload_until_it_is_removed() {
     let (code, said) = reload(&stage, &config);
     assert!(code == 2 && said.contains("routing_identity"), "{said}");
     stage.pg.sql("alter table t replica identity full");
+    stage.pg.sql("alter publication tidegate_shop set (publish = 'insert, delete')");
     let (code, said) = reload(&stage, &config);
     assert_eq!(code, 0, "{said}");
     stage.pg.sql("insert into t (visibility) values ('public')");

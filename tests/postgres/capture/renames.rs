@@ -192,7 +192,9 @@ fn another_publication_is_refused_while_rows_may_come_again() {
     let mut stage =
         Stage::new(&format!("{ORDERS}; create publication other for table orders"), BOUND);
     let other = format!("publication = \"other\"\n{BOUND}");
+    // Nothing can come again unless the log has grown beyond the saved position.
     stage.streaming().kill();
+    insert(&stage.pg, 1..=2);
     stage.source.clone_from(&other);
     let file = stage.home.config_file();
     std::fs::write(&file, stage.config()).expect("a configuration file");
@@ -206,11 +208,12 @@ fn another_publication_is_refused_while_rows_may_come_again() {
     }
     stage.source = BOUND.to_owned();
     let mut daemon = stage.streaming();
-    insert(&stage.pg, 1..=2);
+    insert(&stage.pg, 3..=4);
     stage.wait_confirmed(&mut daemon);
     daemon.stop();
     stage.source = other;
     stage.streaming().kill();
+    insert(&stage.pg, 5..=6);
     stage.source =
         format!("publication = {SLOT:?}\naccept_risks = ['publication_changed']\n{BOUND}");
     let daemon = stage.streaming();

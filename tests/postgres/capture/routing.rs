@@ -509,6 +509,7 @@ fn rows_of_many_keys_share_requests() {
 fn a_row_without_a_key_goes_anywhere_and_is_no_error() {
     let source = keyed("shop", "partition_key_column = \"who\"");
     let stage = Stage::new(KEYED, &source);
+    stage.pg.sql("alter table events replica identity full");
     let mut daemon = stage.streaming();
     stage.pg.sql("insert into events select n, null, n, null, 0 from generate_series(1, 40) n");
     stage.pg.sql("delete from events where id <= 10");

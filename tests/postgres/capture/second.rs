@@ -35,6 +35,7 @@ fn version_18_is_captured_routed_restarted_and_goes_on() {
     let Some(pg) = Postgres::start_second(&[AT_ONCE]) else { return };
     assert!(pg.major() >= 18);
     let stage = Stage::on(pg, ORDERS, ROUTED);
+    stage.pg.sql("alter table orders replica identity full");
     let mut daemon = stage.streaming();
     stage.pg.sql(
         "insert into orders values (1, 'a', 'x'), (2, 'b', 'y'), (3, null, 'z'); \
@@ -43,9 +44,9 @@ fn version_18_is_captured_routed_restarted_and_goes_on() {
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "a", 1)), [1]);
     let got = stage.wait_for(&mut daemon, "b", 2);
     assert_eq!((ops(&got).as_str(), data(&got[1])["note"].as_str()), ("IU", Some("w")));
-    // A DELETE has its key alone, which says nothing of the route.
+    // A row whose routing column is NULL goes to the default topic, and so does its DELETE.
     assert_eq!(ops(&stage.wait_for(&mut daemon, "unknown", 2)), "ID");
-    // Nor does a TRUNCATE: it is one message, not one for each topic.
+    // A TRUNCATE is one message, not one for each topic.
     stage.pg.sql("truncate orders");
     assert_eq!(ops(&stage.wait_for(&mut daemon, "unknown", 3)), "IDT");
     stage.wait_confirmed_of(&mut daemon, "shop");

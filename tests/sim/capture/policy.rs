@@ -71,6 +71,10 @@ impl Policy {
         let mut tables = [(); TABLES.len()].map(|()| rng.bool());
         tables[rng.usize(0..TABLES.len())] = true;
         let refused = if is_by_column { refused[rng.usize(0..4)] } else { Refused::Nothing };
+        // Without dead letters, a DELETE that lacks the routing column would be held for good.
+        if is_by_column && refused != Refused::DeadLetter {
+            tables = std::array::from_fn(|table| table == FULL);
+        }
         Policy {
             slot: format!("cap{number}"),
             route,
@@ -187,6 +191,7 @@ impl Policy {
                     Refused::Keep => Place::Kept(kind),
                 }
             }
+            Route::ByColumn if change.op == Op::Delete => Place::Topic(DEAD),
             _ => Place::Topic(OTHER),
         }
     }

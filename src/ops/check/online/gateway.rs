@@ -19,7 +19,7 @@ use crate::iggy_wire::{Reply, Request};
 use crate::net::error::ConnFailure;
 use crate::net::resolve::{Resolver, ResolverThread};
 use crate::ops::finding::{Class, Finding};
-use crate::os::runtime::{IoDriver, Runtimes};
+use crate::os::runtime::run_on_own_runtime;
 use crate::status::bottleneck::LONG_PATH;
 
 /// The findings about a cluster that has accepted a login over a path with this round trip.
@@ -28,10 +28,7 @@ pub(super) fn findings(config: &Config, key: &str, round_trip: Duration) -> Vec<
     if cluster.access.gateways.is_empty() {
         return Vec::from_iter(suggestion(cluster, round_trip));
     }
-    let tested = Runtimes::new(IoDriver::Epoll)
-        .build()
-        .and_then(|(mut runtime, _)| runtime.block_on(test_all(cluster)));
-    tested.unwrap_or_else(|error| {
+    run_on_own_runtime(test_all(cluster)).unwrap_or_else(|error| {
         let seen = format!("the gateways were not tested: {error}");
         vec![Finding { class: Class::Other, ..Finding::note(subject(cluster), seen) }]
     })
