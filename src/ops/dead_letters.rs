@@ -4,6 +4,7 @@
 //! The commands talk only to the destination cluster, so they work with or without a daemon.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
 
+mod copies;
 mod destination;
 mod discard;
 mod filter;

@@ -7,10 +7,11 @@ use crate::batch::TopicName;
 
 /// These are templates of [`super::advice`].
 pub(crate) const REPLAY: &str = "once the configuration admits them, send them with `tidegate \
-                                 dead-letters replay --config <config> --source <source>`";
+                                 dead-letters replay --config <config> --source <source>`\
+                                 <after-replay>";
 pub(crate) const REPLAY_TO: &str = "send those that have a payload to a topic of your choice: \
                                     `tidegate dead-letters replay --config <config> --source \
-                                    <source> --to STREAM/TOPIC`";
+                                    <source> --to STREAM/TOPIC`<after-replay>";
 pub(crate) const DISCARD: &str = "give them up, so that they are never delivered: `tidegate \
                                   dead-letters discard --config <config> --source <source>`";
 pub(crate) const FORGET_EXPIRED: &str = "restore the expired ones from another copy if you need \

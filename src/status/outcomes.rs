@@ -76,12 +76,12 @@ impl OutcomeCount {
             (MessageOutcome::DeadLettered, "set_aside") => {
                 "to deliver these messages, give them a topic in \
                  [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
-                 dead-letters replay --config <config> --source <source>`"
+                 dead-letters replay --config <config> --source <source>`<after-replay>"
             }
             (MessageOutcome::DeadLettered, "invalid_name" | "numeric_name") => {
                 "no allowlist admits such a name, so give these messages a topic in \
                  [[sources.<source>.routing.rules]] and <reload>, then run `tidegate \
-                 dead-letters replay --config <config> --source <source>`"
+                 dead-letters replay --config <config> --source <source>`<after-replay>"
             }
             (MessageOutcome::DeadLettered, "invalid_payload" | "without_payload") => {
                 "no configuration makes a message of such a row, so correct its producer; \
@@ -89,7 +89,7 @@ impl OutcomeCount {
             }
             (MessageOutcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
-                 replay --config <config> --source <source>`"
+                 replay --config <config> --source <source>`<after-replay>"
             }
             (MessageOutcome::Dropped, "unknown") => {
                 "to deliver further such messages, add their destination to allowlist in \

@@ -545,13 +545,17 @@ reasons! {
         "if routing cannot read it, correct the rule, or keep such messages as dead letters: set \
          on_admission_failure to \"dead_letter\" and name a dead_letter topic in \
          [sources.<source>.routing.admission], and <reload>",
-        "if encode refuses it, correct the Avro schema, and <reload>",
+        if Capture "if Postgres has not sent a routing column, give the table REPLICA IDENTITY \
+         FULL so that later changes have it, and keep the held change as a dead letter: \
+         <set-dead-letter>, and <reload>",
+        if Encoding "if encode refuses it, correct the Avro schema, and <reload>",
         if Polled "correct the row where it is stored, and <restart>",
-        "if a field transform refuses it, send such messages with all their fields: set \
-         on_unreadable to \"pass\" in that transform, and <reload>",
-        "if a transform refuses it, drop such messages, which loses them: <set-drop> and <reload>",
-        "if the source hides fields, a dead letter may not have such a payload, so record only \
-         the keys, which loses the payloads: <accept-bare-letters>, and <reload>";
+        if EditingFields "if a field transform refuses it, send such messages with all their \
+         fields: set on_unreadable to \"pass\" in that transform, and <reload>",
+        if Transforming "if a transform refuses it, drop such messages, which loses them: \
+         <set-drop> and <reload>",
+        if HidingFields "if the source hides fields, a dead letter may not have such a payload, so \
+         record only the keys, which loses the payloads: <accept-bare-letters>, and <reload>";
     /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);
     /// `/connectors/{key}/destinations` has the topic's error.
     CIRCUIT_OPEN = Degraded "circuit_open",

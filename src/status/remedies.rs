@@ -6,12 +6,15 @@ use super::template::Audience;
 use crate::batch::TopicName;
 use crate::config::{
     AdmissionMode, Config, DeliveryPlan, LagUnit, MirrorPlan, OnAdmissionFailure, Partitions, Risk,
-    RoutedPlan, SourcePlan,
+    RoutedPlan, SourcePlan, Transform,
 };
 
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
 const SET_DROP: &str =
     "set `on_admission_failure = \"drop\"` in [sources.<source>.routing.admission]";
+const AFTER_REPLAY_OF_CHANGES: &str = "; a replayed change arrives after the newer changes of its \
+    row and can undo them, so if consumers keep a copy of its table, then send that table again \
+    with `tidegate snapshot --config <config> --source <source> --truncate --table SCHEMA.TABLE`";
 
 /// What the advice for one source may offer.
 #[derive(Clone, Debug, Default)]
@@ -80,6 +83,12 @@ pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
     all.allow(Audience::Routed, true);
     all.allow(Audience::InexactCopy, plan.mirror().is_some());
     all.allow(Audience::Polled, plan.source.capabilities().lag_unit == Some(LagUnit::Rows));
+    all.allow(Audience::Capture, plan.capture().is_some());
+    let transforms = || plan.delivery.transforms.iter();
+    all.allow(Audience::Transforming, transforms().any(|it| !matches!(it, Transform::Rules)));
+    all.allow(Audience::EditingFields, transforms().any(|it| matches!(it, Transform::Fields(_))));
+    all.allow(Audience::HidingFields, plan.delivery.hides_fields());
+    all.allow(Audience::Encoding, transforms().any(|it| matches!(it, Transform::Encode(_))));
     let after_reset = match (plan.capture(), plan.http()) {
         (Some(_), _) => "the capture continues at its slot, and repeats some rows",
         (_, Some(_)) => "the source forgets its imported and revoked endpoints",
@@ -95,6 +104,7 @@ pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
     all.add("<accept-bare-letters>", accept_bare_letters(&plan.delivery));
     all.add("<set-drop>", set_drop(&plan.delivery));
     all.add("<after-reset>", after_reset);
+    all.add("<after-replay>", plan.capture().map_or("", |_| AFTER_REPLAY_OF_CHANGES));
     all.add("<raise-size-limit>", raise_size_limit(plan.kind));
     all
 }
@@ -120,6 +130,7 @@ pub(super) fn generic() -> SourceRemedies {
         ("<accept-bare-letters>", "accept the risk letter_without_payload"),
         ("<set-drop>", SET_DROP),
         ("<after-reset>", "the source may repeat or skip messages"),
+        ("<after-replay>", ""),
         ("<raise-size-limit>", ""),
     ];
     let templates = all.map(|(placeholder, template)| (placeholder, template.to_owned())).into();

@@ -17,6 +17,16 @@ pub(crate) enum Audience {
     InexactCopy,
     /// A source that reads the present rows at a restart, so that a corrected row takes effect.
     Polled,
+    /// A capture of a database's changes.
+    Capture,
+    /// A source with a transform.
+    Transforming,
+    /// A source with a field transform.
+    EditingFields,
+    /// A source with a field transform that hides fields.
+    HidingFields,
+    /// A source with the transform `encode`.
+    Encoding,
     /// A source that reads through a gateway.
     FromGateway,
     /// A source that writes through a gateway.

@@ -1,6 +1,5 @@
 //! Records which dead letters are *settled*, that is, replayed or discarded, in the JSON file
-//! `<state_dir>/<source>.replayed`. The commands write it, and the daemon only reads it. A reroute
-//! records the messages that it has sent in the same way.
+//! `<state_dir>/<source>.replayed`. The commands write it, and the daemon only reads it.
 //!
 //! The file lists the settled offsets instead of one position. A letter that the configuration
 //! still refuses is therefore tried again by the next replay.

@@ -74,6 +74,11 @@ impl LetterRestorer {
         Ok((RestoredMessage { id, payload: Cow::Borrowed(message.payload), to, partition }, key))
     }
 
+    /// The names of the values that routing reads, and that an ordinary message does not prove.
+    pub fn lacking_values(&self, message: &DeadLetterMessage<'_>) -> Vec<String> {
+        self.router.lacking_values(message)
+    }
+
     /// The messages of a letter with this id and origin time, or the reason why it must stay. They
     /// are several, or none, if `split` finds an array in the letter.
     pub fn restore<'a>(

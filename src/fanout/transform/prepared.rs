@@ -510,7 +510,7 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         if let Some(why) = self.decisions.unreadable_and_refused {
             let doubt = self.decisions.doubts.iter().find(|it| Some(it.cause) == why.undecided());
             if let Some(doubt) = doubt {
-                return self.describe_doubt(doubt);
+                return format!("an unknown value ({})", self.describe_doubt(doubt));
             }
             return format!("a payload that {} refuses: {}", why.transform_name, why.cause);
         }

@@ -133,15 +133,6 @@ impl LetterReader {
         Ok(())
     }
 
-    /// How many of the unread messages are settled.
-    pub fn count_settled(&self, progress: &Progress) -> u64 {
-        let count = |PartitionReader { partition, unread, .. }: &PartitionReader| {
-            let lacking = progress.settled(*partition).count_lacking(unread.clone());
-            unread.end.saturating_sub(unread.start) - lacking
-        };
-        self.partitions.iter().map(count).sum()
-    }
-
     /// The partitions and offsets that retention has removed before they were settled.
     pub fn expired(&self, progress: &Progress, filter: &LetterFilter) -> Vec<(u32, Range<u64>)> {
         let mut expired = Vec::new();
@@ -168,14 +159,29 @@ impl LetterReader {
         if self.partitions.len() < 2 {
             return Ok(());
         }
+        let mut pending = PendingUpstreamOffsets::default();
+        self.read_ahead(cluster, skipped, |letter| {
+            if is_wanted(letter) {
+                pending.insert(&letter.message());
+            }
+        })
+        .await?;
+        self.pending_upstream_offsets = pending;
+        Ok(())
+    }
+
+    /// Shows each letter that is not in `skipped` to `visit`, and leaves them all unread.
+    pub async fn read_ahead(
+        &mut self,
+        cluster: &AdminClient,
+        skipped: &Progress,
+        mut visit: impl FnMut(&StoredLetter),
+    ) -> Result<(), AdminError> {
         for index in 0..self.partitions.len() {
             let all = self.partitions[index].unread.clone();
             while !self.partitions[index].unread.is_empty() {
                 self.poll(cluster, skipped, index, POLL_COUNT).await?;
-                let letters = self.partitions[index].polled.drain(..);
-                for letter in letters.filter(&is_wanted) {
-                    self.pending_upstream_offsets.insert(&letter.message());
-                }
+                self.partitions[index].polled.drain(..).for_each(|letter| visit(&letter));
             }
             self.partitions[index].unread = all;
         }

@@ -9,12 +9,14 @@ use super::{DeadLetterOutput, DeadLetterTopic, count_table};
 use crate::fanout::dead_letter::{DROPPED_BY_RULE, SET_ASIDE, VALUE_NOT_RECORDED};
 use crate::iggy_client::admin::AdminClient;
 use crate::ops::exit::{CommandFailure, Exit};
+use crate::status::outcomes::excerpt;
 
-const UNPROVEN_ADVICE: &str = "\nA message stays unless its payload or headers prove its topic and \
-                               partition; a column counts only if it was in header_columns. To \
-                               send the others, copy the configuration file, route by stored \
-                               values such as field.NAME or header.NAME there, and try that copy \
-                               with --config and --dry-run.";
+const UNPROVEN_ADVICE: &str = "First run `tidegate check --config <config>`, which finds a \
+                               misspelled column. A message stays unless its payload or headers \
+                               prove its topic and partition; a column counts only if it was in \
+                               header_columns. To send such messages, copy the configuration \
+                               file, route by stored values such as field.NAME or header.NAME \
+                               there, and try that copy with --config and --dry-run.";
 
 pub(super) async fn run(
     cluster: &AdminClient,
@@ -22,8 +24,15 @@ pub(super) async fn run(
     period: Period,
     is_dry: bool,
 ) -> Result<DeadLetterOutput, CommandFailure> {
-    let ResendCounts { completed, sent, kept: mut reasons, in_place, settled_before, .. } =
-        resend::run(cluster, target, ResendJob::Reroute(period), is_dry).await?;
+    let ResendCounts {
+        completed,
+        sent,
+        kept: mut reasons,
+        in_place,
+        already_there,
+        lacking_values,
+        ..
+    } = resend::run(cluster, target, ResendJob::Reroute(period), is_dry).await?;
     // No topic lacks such a message, so it is not a finding.
     let withheld: u64 =
         [DROPPED_BY_RULE, SET_ASIDE].into_iter().filter_map(|it| reasons.remove(it)).sum();
@@ -35,19 +44,24 @@ pub(super) async fn run(
     text += &format!("{source}: {completed} messages of {topic} {verb} rerouted");
     for (count, what) in [
         (in_place, "are in the right topic"),
-        (settled_before, "were rerouted earlier"),
+        (already_there, "have a copy in the right topic already"),
         (withheld, "match a rule that drops them or sets them aside, but remain readable"),
         (kept, "cannot be sent"),
     ] {
         text.extend((count > 0).then(|| format!("; {count} {what}")));
     }
+    if !lacking_values.is_empty() {
+        let names = Vec::from_iter(lacking_values.iter().map(String::as_str)).join(", ");
+        text += &format!("\nRouting reads values that these messages lack: {}", excerpt(&names));
+    }
     if reasons.contains_key(VALUE_NOT_RECORDED) {
-        text += UNPROVEN_ADVICE;
+        text += &format!("\n{}", target.advise(UNPROVEN_ADVICE, ""));
     }
     let json = json!({
         "source": &**source, "topic": topic.to_string(), "dry_run": is_dry,
-        "rerouted": completed, "in_place": in_place, "rerouted_earlier": settled_before,
+        "rerouted": completed, "in_place": in_place, "already_there": already_there,
         "withheld": withheld, "kept": kept, "destinations": sent, "reasons": reasons,
+        "lacking_values": lacking_values,
     });
     Ok(DeadLetterOutput { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } })
 }

@@ -4,12 +4,13 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::copies::ExistingCopies;
 use super::reader::{LetterReader, Period, StoredLetter};
 use super::sender::{CollectedMessages, LetterPlace, LetterSender, OutgoingMessage, SendTarget};
 use super::{DeadLetterTopic, peer, state};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
-use crate::control::dead_letters::progress::digest;
+use crate::control::dead_letters::progress::{ProgressFile, digest};
 use crate::fanout::dead_letter::{
     DeadLetterMessage, KeyProof, LetterRestorer, RestoredMessage, VALUE_NOT_RECORDED,
 };
@@ -47,8 +48,10 @@ pub(super) struct ResendCounts {
     pub kept: BTreeMap<String, u64>,
     /// Those that are in the right topic.
     pub in_place: u64,
-    /// Those that an earlier command has settled.
-    pub settled_before: u64,
+    /// Those that the right topic has as well.
+    pub already_there: u64,
+    /// The values that routing reads, and that a message of a reroute has stayed without.
+    pub lacking_values: BTreeSet<String>,
     /// The letters that retention has removed.
     pub expired: u64,
 }
@@ -74,6 +77,8 @@ struct Resender<'r> {
     read_partitions: u32,
     /// The destinations so far, each with the reason why it takes no letters, if there is one.
     topics: BTreeMap<TopicName, Result<TopicFacts, String>>,
+    /// Empty in a replay, which goes by its saved progress.
+    copies: ExistingCopies,
     restorer: LetterRestorer,
     sender: LetterSender<'r>,
     counts: ResendCounts,
@@ -85,9 +90,9 @@ pub(super) async fn run(
     job: ResendJob<'_>,
     is_dry: bool,
 ) -> Result<ResendCounts, CommandFailure> {
-    let (to, remedy) = match job {
-        ResendJob::Replay { to } => (to, "use list and show"),
-        ResendJob::Reroute(_) => (None, "name a source with routing"),
+    let (to, file, remedy) = match job {
+        ResendJob::Replay { to } => (to, Some(&target.file), "use list and show"),
+        ResendJob::Reroute(_) => (None, None, "name a source with routing"),
     };
     let Some(plan) = target.plan.as_ref() else {
         let why = "is an exactly-once mirror, which a further message in its copy would stop";
@@ -99,8 +104,8 @@ pub(super) async fn run(
     writable.map_err(|error| (Exit::State, error.to_string()))?;
     let sender = LetterSender {
         cluster,
-        file: &target.file,
-        progress: target.file.read().map_err(state)?,
+        file,
+        progress: file.map(ProgressFile::read).transpose().map_err(state)?.unwrap_or_default(),
         max_batch_bytes: plan.max_batch_bytes,
         is_dry,
         completed_letters: 0,
@@ -114,6 +119,7 @@ pub(super) async fn run(
         to,
         read_partitions: 0,
         topics: BTreeMap::new(),
+        copies: ExistingCopies::default(),
         restorer: LetterRestorer::new(plan).with_destination(to.cloned()),
         sender,
         counts: ResendCounts::default(),
@@ -154,16 +160,22 @@ impl Resender<'_> {
                 match self.route(letter) {
                     Ok(Some(letter)) => routed.push(letter),
                     Ok(None) => self.counts.in_place += 1,
-                    Err(reason) => self.keep(reason),
+                    Err(reason) => self.keep(letter, reason),
                 }
             }
             self.look_up_new_topics(&routed).await.map_err(peer)?;
             let mut collected = CollectedMessages::default();
             for letter in routed {
+                if let [message] = &letter.messages[..]
+                    && self.copies.claim(&message.to, &letter.stored.message())
+                {
+                    self.counts.already_there += 1;
+                    continue;
+                }
                 let places = letter.messages.iter().map(|message| self.place(&letter, message));
                 match places.collect::<Result<Vec<_>, _>>() {
                     Ok(places) => collect(&mut collected, letter, places),
-                    Err(reason) => self.keep(&reason),
+                    Err(reason) => self.keep(letter.stored, &reason),
                 }
             }
             self.sender.send(collected).await?;
@@ -177,7 +189,7 @@ impl Resender<'_> {
         self.read_partitions = reader.partitions();
         if let ResendJob::Reroute(period) = self.job {
             reader.limit_to(cluster, period).await?;
-            self.counts.settled_before = reader.count_settled(progress);
+            self.copies = ExistingCopies::of_period(cluster, &mut reader, period).await?;
             return Ok(reader);
         }
         self.counts.expired = reader.count_expired(progress, &target.filter);
@@ -204,8 +216,13 @@ impl Resender<'_> {
         Ok(letters)
     }
 
-    fn keep(&mut self, reason: &str) {
+    fn keep(&mut self, stored: &StoredLetter, reason: &str) {
         *self.counts.kept.entry(reason.to_owned()).or_default() += 1;
+        if matches!(self.job, ResendJob::Reroute(_)) && reason == VALUE_NOT_RECORDED {
+            let MessageView { payload, user_headers, .. } = stored.message();
+            let message = DeadLetterMessage::ordinary(payload, without_stamp(user_headers));
+            self.counts.lacking_values.extend(self.restorer.lacking_values(&message));
+        }
     }
 
     /// `None` for a message that is in the right topic. The error is the reason why it stays.
@@ -249,8 +266,8 @@ impl Resender<'_> {
             }
         }
         let found = try_side_by_side(&new, async |topic| self.look_up(topic).await).await?;
-        self.topics.extend(new.into_iter().zip(found));
-        Ok(())
+        self.topics.extend(new.iter().cloned().zip(found));
+        self.copies.search(self.cluster, Vec::from_iter(new)).await
     }
 
     /// The topic and partition for a message of `letter`, or why the letter stays.

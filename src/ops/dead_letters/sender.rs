@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each such *wave* has at most one batch for each partition, so its sends can run side by side
-//! and still keep the order. If a command is interrupted, the next one finds the saved wave, and
+//! and still keep the order. If a replay is interrupted, the next one finds the saved wave, and
 //! searches each destination from the recorded end offset for the messages that arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +73,8 @@ type OutgoingBatch<'m> = (&'m SendTarget, &'m [OutgoingMessage]);
 
 pub(super) struct LetterSender<'r> {
     pub cluster: &'r AdminClient,
-    pub file: &'r ProgressFile,
+    /// `None` for a reroute, which saves no progress.
+    pub file: Option<&'r ProgressFile>,
     pub progress: Progress,
     pub max_batch_bytes: u32,
     /// Only counts, and neither sends nor saves.
@@ -97,7 +98,8 @@ impl LetterSender<'_> {
     }
 
     pub fn save(&mut self) -> Result<(), CommandFailure> {
-        if self.is_dry { Ok(()) } else { self.file.save(&mut self.progress).map_err(state) }
+        let Some(file) = self.file.filter(|_| !self.is_dry) else { return Ok(()) };
+        file.save(&mut self.progress).map_err(state)
     }
 
     pub async fn send(&mut self, collected: CollectedMessages) -> Result<(), CommandFailure> {

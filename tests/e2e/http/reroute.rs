@@ -56,12 +56,48 @@ fn misrouted_messages_are_copied_once_in_order_and_with_their_ids() {
     assert_eq!(report["destinations"], expected);
     assert_eq!([&report["in_place"], &report["withheld"], &report["kept"]], [1, 1, 0]);
     let report = reroute(&rig, "", 0);
-    assert_eq!([&report["rerouted"], &report["rerouted_earlier"]], [0, 3]);
+    assert_eq!([&report["rerouted"], &report["already_there"]], [0, 3]);
     assert_eq!(rig.payloads("paid"), [event("paid", 0), event("paid", 4)]);
     let (originals, copies) = (rig.messages("hooks", "other"), rig.messages("hooks", "paid"));
     assert_eq!(originals.len(), 5);
     assert_eq!([copies[0].id, copies[1].id], [originals[0].id, originals[4].id]);
     assert_eq!(copies[1].user_headers, originals[4].user_headers);
+}
+
+#[test]
+fn a_second_correction_reaches_the_topic_that_the_rules_now_name() {
+    let rig = misrouting();
+    let _daemon = rig.start();
+    post(&rig, &["paid", "sent", "paid"]);
+    set_rules(&rig, &format!("{{ when = {{ 'field.type' = 'paid' }}, topic = 'pad' }}, {BY_TYPE}"));
+    assert_eq!(reroute(&rig, "", 0)["destinations"], json!({ "hooks/pad": 2, "hooks/sent": 1 }));
+    set_rules(&rig, BY_TYPE);
+    for flags in ["--dry-run", "--since 1h"] {
+        let report = reroute(&rig, flags, 0);
+        assert_eq!(report["destinations"], json!({ "hooks/paid": 2 }));
+        assert_eq!(report["already_there"], 1);
+    }
+    assert_eq!(rig.payloads("paid"), [event("paid", 0), event("paid", 2)]);
+    assert_eq!(rig.payloads("sent"), [event("sent", 1)]);
+}
+
+#[test]
+fn undoing_a_reroute_sends_nothing_to_the_topic_that_has_the_originals() {
+    let rig = misrouting();
+    let _daemon = rig.start();
+    post(&rig, &["paid"]);
+    post(&rig, &["paid"]);
+    set_rules(&rig, BY_TYPE);
+    assert_eq!(reroute(&rig, "", 0)["rerouted"], 2);
+    set_rules(&rig, "{ topic = 'other' }");
+    for flags in ["--dry-run", "--since 1h", ""] {
+        let line = format!("reroute hooks --from hooks/paid --json {flags}");
+        let (code, out) = rig.run(&Vec::from_iter(line.split_whitespace()));
+        assert_eq!(code, 0, "{out}");
+        let report: Value = serde_json::from_str(&out).expect(&out);
+        assert_eq!([&report["rerouted"], &report["already_there"]], [0, 2]);
+    }
+    assert_eq!(rig.payloads("other").len(), 2);
 }
 
 #[test]
@@ -88,7 +124,9 @@ fn a_message_stays_if_routing_reads_a_header_that_was_not_stored() {
     rig.post("X-Kind: paid\r\n", "1").assert(200, "");
     rig.post("X-Tenant: acme\r\n", "2").assert(200, "");
     set_rules(&rig, "{ topic = '{header.x-kind}' }, { topic = '{header.x-tenant}' }");
-    assert_eq!(reroute(&rig, "", 1)["reasons"], json!({ "value_not_recorded": 1 }));
+    let report = reroute(&rig, "", 1);
+    assert_eq!(report["reasons"], json!({ "value_not_recorded": 1 }));
+    assert_eq!(report["lacking_values"], json!(["header.x-kind", "header.x-tenant"]));
     assert_eq!(rig.payloads("paid"), ["1"]);
 }
 

@@ -219,6 +219,7 @@ fn a_row_without_its_routing_column_becomes_a_dead_letter_and_stays_one() {
     assert_eq!(letters[0].text("tidegate_of.column.kind"), "unsent");
     let (code, said) = command(&stage, &["dead-letters", "replay"]);
     assert!(code == 1 && said.contains("value_not_recorded"), "{said}");
+    assert!(said.contains("--truncate --table SCHEMA.TABLE"), "{said}");
     assert!(stage.got("other").is_empty());
     daemon.stop();
 }

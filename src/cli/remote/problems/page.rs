@@ -34,7 +34,8 @@ This page shows what `tidegate status` prints for every reason, so that a change
 can be reviewed. It is generated for a mirror `dr` from `east` to `west`, which is behind a
 gateway, and for a routed source `app`. Real output also has a line `seen:` with the error or the
 figures of the case. Most problems of a Postgres source have remedies with their own SQL instead
-of the general ones here, and a poller also offers to correct a held row.
+of the general ones here, and a poller also offers to correct a held row. A remedy about a
+transform is offered only to a source that has it.
 ";
 
 fn advise(source: &str, reason: Reason) -> Advice {

@@ -54,6 +54,16 @@ impl LetterRouter {
         })
     }
 
+    pub(in crate::fanout::dead_letter) fn lacking_values(
+        &self,
+        message: &DeadLetterMessage<'_>,
+    ) -> Vec<String> {
+        let reader = self.ordinary_reader(message);
+        let key = self.plan.routing.partition_key_column.clone().map(RoutingValue::Column);
+        let names = self.plan.rules.values().iter().map(|value| &value.name).chain(&key);
+        names.filter(|name| reader.look_up(name).is_none()).map(ToString::to_string).collect()
+    }
+
     /// The destination that the keys other than `rules` give.
     fn ordinary_by_keys(&self, message: &DeadLetterMessage<'_>) -> Result<TopicName, &'static str> {
         let plan = &*self.plan;

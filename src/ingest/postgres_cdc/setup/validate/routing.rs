@@ -185,7 +185,8 @@ impl<'a> RoutedTable<'a> {
         let quoted = Vec::from_iter(lacking.iter().map(|name| format!("{name:?}")));
         let found = format!(
             "rows are routed by column {}, which is not in the replica identity of {}, so \
-             {changes} lacks it and cannot follow its row",
+             {changes} lacks it and cannot follow its row (with the risk accepted, such a \
+             change is held or becomes a dead letter)",
             few(&quoted),
             self.name
         );

@@ -1,0 +1,104 @@
+//! Finds the messages of a reroute that their destinations already have, so that none is sent
+//! twice, whichever rules were in force before.
+//!
+//! A message is recognised by its [`digest`]. Equal messages are counted: if two are to be sent and
+//! the destination has one, the other is sent.
+
+use std::collections::BTreeMap;
+
+use hashbrown::{HashMap, HashSet};
+
+use super::reader::{LetterReader, POLL_COUNT, Period};
+use crate::batch::TopicName;
+use crate::control::dead_letters::progress::{Progress, digest};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
+use crate::iggy_wire::{MessageView, Record};
+use crate::time::UnixMicros;
+
+/// How far the clock that gives an origin time may be ahead of Iggy's.
+const CLOCK_MARGIN_MICROS: u64 = 3_600_000_000;
+
+#[derive(Default)]
+pub(super) struct ExistingCopies {
+    /// The digests of the messages in the period. Only these are kept of a destination.
+    wanted: HashSet<u64>,
+    /// No destination got such a message before this time. `None` if the period has no start.
+    earliest: Option<UnixMicros>,
+    /// How often each destination has each digest, less the copies that have been claimed.
+    unclaimed: BTreeMap<TopicName, HashMap<u64, u64>>,
+}
+
+impl ExistingCopies {
+    /// Reads the messages of the period once in advance.
+    pub async fn of_period(
+        cluster: &AdminClient,
+        reader: &mut LetterReader,
+        period: Period,
+    ) -> Result<ExistingCopies, AdminError> {
+        let mut wanted = HashSet::new();
+        // The period may hold copies, whose originals were appended soon after their origin time.
+        let mut earliest_origin = u64::MAX;
+        reader
+            .read_ahead(cluster, &Progress::default(), |letter| {
+                let message = letter.message();
+                wanted.insert(digest(&message));
+                earliest_origin = earliest_origin.min(message.origin_timestamp);
+            })
+            .await?;
+        let earliest = period.since.map(|since| {
+            UnixMicros(since.0.min(earliest_origin).saturating_sub(CLOCK_MARGIN_MICROS))
+        });
+        Ok(ExistingCopies { wanted, earliest, unclaimed: BTreeMap::new() })
+    }
+
+    /// Reads these destinations. Each must be read once, before anything is sent to it.
+    pub async fn search(
+        &mut self,
+        cluster: &AdminClient,
+        topics: Vec<TopicName>,
+    ) -> Result<(), AdminError> {
+        if self.wanted.is_empty() {
+            return Ok(());
+        }
+        let found = try_side_by_side(&topics, async |it| self.count_in(cluster, it).await).await?;
+        self.unclaimed.extend(topics.into_iter().zip(found));
+        Ok(())
+    }
+
+    /// Whether `topic` has a copy of the message that no equal message has claimed yet.
+    pub fn claim(&mut self, topic: &TopicName, message: &MessageView<'_>) -> bool {
+        let count = self.unclaimed.get_mut(topic).and_then(|it| it.get_mut(&digest(message)));
+        let Some(count) = count.filter(|count| **count > 0) else { return false };
+        *count -= 1;
+        true
+    }
+
+    async fn count_in(
+        &self,
+        cluster: &AdminClient,
+        topic: &TopicName,
+    ) -> Result<HashMap<u64, u64>, AdminError> {
+        let mut counts = HashMap::new();
+        let Some(info) = cluster.topic(topic).await? else { return Ok(counts) };
+        for partition in 0..info.partitions_count {
+            let log = cluster.partition_to_continue(topic, partition, info.created_at).await?;
+            let log = log.with_sizes_of(&info);
+            let end = log.log_end().await?;
+            let mut from = match self.earliest {
+                Some(time) => log.first_since(time).await?.unwrap_or(end),
+                None => log.log_start().await?,
+            };
+            while from < end {
+                let records = log.read_from(from, POLL_COUNT).await?;
+                let messages = records.iter().flat_map(Record::messages);
+                // A record may begin before the offset that was asked for.
+                let digests = messages.filter(|it| it.offset >= from).map(|it| digest(&it));
+                for found in digests.filter(|it| self.wanted.contains(it)) {
+                    *counts.entry(found).or_default() += 1;
+                }
+                from = records.last().map_or(end, Record::next_offset);
+            }
+        }
+        Ok(counts)
+    }
+}
