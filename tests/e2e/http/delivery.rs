@@ -125,7 +125,7 @@ fn a_source_that_cannot_start_answers_503() {
 
 #[test]
 fn a_topic_that_acks_from_memory_is_refused_at_the_start_until_it_is_replaced() {
-    let timing = "ack_timeout = '1h'\nretry_interval = '50ms'\nmax_retry_interval = '50ms'";
+    let timing = "ack_timeout = '1h'";
     let rig = Rig::new(&format!("{timing}\n{BOUND}"));
     assert!(rig.broker.create_topic("hooks", "all", 1));
     let daemon = Daemon::start_written(&rig.home, &[]);

@@ -46,10 +46,10 @@ fn a_risk_refuses_the_reload_until_it_is_removed() {
     let stage = Stage::new(TABLE, &format!("{INSERTS}{FILTERED}"));
     let mut daemon = stage.streaming();
     let config = stage.config().replace("['INSERT']", "['INSERT', 'DELETE']");
+    stage.pg.sql("alter publication tidegate_shop set (publish = 'insert, delete')");
     let (code, said) = reload(&stage, &config);
     assert!(code == 2 && said.contains("routing_identity"), "{said}");
     stage.pg.sql("alter table t replica identity full");
-    stage.pg.sql("alter publication tidegate_shop set (publish = 'insert, delete')");
     let (code, said) = reload(&stage, &config);
     assert_eq!(code, 0, "{said}");
     stage.pg.sql("insert into t (visibility) values ('public')");

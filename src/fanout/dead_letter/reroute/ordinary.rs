@@ -60,7 +60,7 @@ impl LetterRouter {
     ) -> Vec<String> {
         let reader = self.ordinary_reader(message);
         let key = self.plan.routing.partition_key_column.clone().map(RoutingValue::Column);
-        let names = self.plan.rules.values().iter().map(|value| &value.name).chain(&key);
+        let names = self.plan.rules.values().iter().map(|value| &*value.name).chain(&key);
         names.filter(|name| reader.look_up(name).is_none()).map(ToString::to_string).collect()
     }
 
