@@ -144,7 +144,9 @@ pub fn slot(
             .or(format!("if the state file is an old copy, {RESET}")),
     );
     let why = format!("slot {name:?} was confirmed by another client");
-    let gap = Gap { first: at, last: confirmed, resume: confirmed, why };
+    // After a fork, the new timeline is unread from the fork on, not from the saved position.
+    let first = known.map_or(at, |known| known.first);
+    let gap = Gap { first, last: confirmed, resume: confirmed, why };
     refuse_or_accept(finding, options.accept_gap, gap)
 }
 
