@@ -221,7 +221,7 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let unfollowed = format!("{CAPTURE}routing.on_row_moved = 'update_only'\n");
     let unfollowed = unfollowed + &route("data.kind");
     assert_one_error(&unfollowed, "DELETE has no data.kind");
-    let accepting = HEAD.replace("\"numeric_name\"", "'numeric_name', 'unrouted_delete'") + &unfollowed;
+    let accepting = HEAD.replace("risks = [", "risks = ['unrouted_delete', ") + &unfollowed;
     assert!(Config::parse(&accepting, "t.toml", &SystemSecrets).unwrap().warnings.is_empty());
     assert!(warned(&format!("{CAPTURE}{}", route("old_data.a"))).contains("INSERT has no"));
     assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");

@@ -133,7 +133,7 @@ fn a_topic_that_acks_from_memory_is_refused_at_the_start_until_it_is_replaced() 
     eventually(limit(), "a refusal", || when(shows("Degraded (not_durable)")));
     rig.post("", "refused").assert(503, "not_durable");
     rig.broker.delete_topic("hooks", "all").expect("a topic");
-    eventually(limit(), "a durable topic", || when(!shows("not_durable")));
+    eventually(limit(), "a durable topic", || when(!shows("Degraded")));
     rig.post("", "taken").assert(200, "");
     assert_eq!(rig.payloads("all"), ["taken"]);
     daemon.stop();
