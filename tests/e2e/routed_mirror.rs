@@ -406,7 +406,8 @@ fn the_send_window_follows_the_memory_unless_a_key_fixes_it() {
         for number in 0..1000 {
             rig.pair.up.append(&rig.topic, 0, &[message(number, 80_000)]);
         }
-        let delay = Fault::Slow(Duration::from_millis(300));
+        // The window fills only if the destination is slower than the reader on a busy machine.
+        let delay = Fault::Slow(Duration::from_millis(900));
         brokers.down.fault(delay, Scope::any(), Times::UntilCleared);
         let daemon = rig.start(&format!("{keys}\n{ROUTE}"));
         let pending_mib = || {
