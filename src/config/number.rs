@@ -21,7 +21,8 @@ pub(crate) struct ComparedNumber<'t> {
     class: NumberClass,
     /// The magnitude is `0.digits` times ten to this power.
     exponent: i64,
-    /// From the first to the last digit that is not zero. A decimal point among them is ignored.
+    /// The significant digits, without leading and trailing zeros. The slice may contain the
+    /// decimal point, which comparisons skip.
     digits: Cow<'t, [u8]>,
 }
 

@@ -104,8 +104,9 @@ pub fn run_on_own_runtime<T>(work: impl Future<Output = io::Result<T>>) -> io::R
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async {
         let result = work.await;
-        // The tasks behind the closed connections need another turn to end. A task that is still
-        // waiting when its runtime is dropped leaks its descriptors and those of the runtime.
+        // The background tasks of the resolver and the connections exit only when they are polled
+        // again. A task that is still pending when its runtime is dropped leaks its file
+        // descriptors and those of the runtime.
         monoio::time::sleep(Duration::from_millis(2)).await;
         result
     })

@@ -2,8 +2,8 @@
 //!
 //! Seeded configurations and messages pass the batch writer, and the dead letters are then replayed
 //! under a second configuration. Each line of the golden file is the hash of a hundred transcripts.
-//! They are those of that release, except that letters have the headers `tidegate_columns.N`, and
-//! that the second configuration routes only by the values that those headers prove.
+//! The transcripts differ from those of release 0.7.0 in two ways: dead letters have the headers
+//! `tidegate_columns.N`, and a replay uses a column only if those headers prove its value.
 //!
 //! With `TIDEGATE_TEST_TRANSCRIPTS=1` and `--nocapture`, the test prints the transcripts, so that
 //! those of two commits can be compared.

@@ -1,5 +1,5 @@
-//! Connects the backlog of an MQTT source to the worker of its spool, and reports what goes wrong
-//! there.
+//! Sends the reads and writes of an MQTT source's spool to the worker thread that performs them,
+//! and reports disk errors and a full spool in the source's status.
 
 use super::backlog::{Backlog, SpoolObstacle};
 use super::io::{MqttRequest, SpoolEvent, SpoolRequest};

@@ -81,6 +81,7 @@ impl<'a> Row<'_, 'a> {
     }
 
     /// Whether the row has no byte beyond ASCII, which is the quick proof that its text is UTF-8.
+    /// The length fields are scanned too, so the result can be false for a row of ASCII text.
     #[inline(always)]
     pub(crate) fn is_ascii(&self) -> bool {
         self.new.is_none_or(|new| new.wire().is_ascii())

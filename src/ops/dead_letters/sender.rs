@@ -153,7 +153,8 @@ impl LetterSender<'_> {
                 Err(why) => failure = Some(format!("sending to {}: {why}", batch.0.topic)),
             }
         }
-        // After a failure nothing is saved, so the file still has the whole wave.
+        // The progress file is not saved after a failure, so it still lists all these sends, and
+        // the next replay checks which of them have arrived.
         failure.map_or(Ok(()), |why| Err((Exit::Peer, why)))
     }
 
