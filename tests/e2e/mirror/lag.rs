@@ -52,7 +52,7 @@ fn the_loss_of_a_failover_grows_during_a_pause_and_an_outage_and_is_unknown_afte
 
     both.up.stop();
     let shown = assert_loss_covers(&daemon, Instant::now());
-    assert_eq!(shown["lag_messages"], 0);
+    assert!(shown["lag_messages"].is_null(), "{shown}");
     let (_, metrics) = daemon.get("/metrics").expect("a reply");
     assert!(metrics.contains("tidegate_mirror_failover_loss_seconds{source=\"mirror\"}"));
     for command in [&["status"][..], &["cutover", "--source", "mirror", "--dry-run"]] {

@@ -5,6 +5,7 @@ mod deleted;
 mod distance;
 mod failback;
 mod group;
+mod ledger;
 mod majority;
 mod prune;
 mod readiness;
