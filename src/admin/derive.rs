@@ -379,7 +379,8 @@ impl SourceList {
 fn derive_lags(source: &mut SourceOverview, times: &LagTimes) {
     let is_complete = has_all_topics(source, 0);
     source.lag_as_of = times.of(&source.info.key).filter(|_| is_complete);
-    let is_supported = |lag: &LagFigures| !source.lacks_majority || *lag != LagFigures::CAUGHT_UP;
+    let is_out_of_sight = source.is_out_of_sight();
+    let is_supported = |lag: &LagFigures| !is_out_of_sight || *lag != LagFigures::CAUGHT_UP;
     let lags = source.feeds.iter().map(|it| it.report.lag);
     source.feed_lags = lags.map(|lag| lag.filter(is_supported).unwrap_or_default()).collect();
     let mut feeds = source.feeds.iter().zip(&source.feed_lags);

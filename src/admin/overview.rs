@@ -19,7 +19,6 @@ use crate::batch::SourceKey;
 use crate::config::{
     Capabilities, Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan,
 };
-use crate::status::Condition;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::dead_letters::LetterCount;
@@ -31,6 +30,7 @@ use crate::status::offsets::OffsetFigures;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::report::{FeedReport, RoutedReport, ShardFigures, SourceFinding};
 use crate::status::requests::RequestCounts;
+use crate::status::{Condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
 /// Facts that only a reload changes.
@@ -350,7 +350,15 @@ impl SourceOverview {
     pub fn counts_everything(&self) -> bool {
         let UnstartedLag { is_partial, is_unconfirmed, has_copies_at_minority, .. } =
             self.unstarted;
-        !(is_partial || is_unconfirmed || has_copies_at_minority || self.lacks_majority)
+        !(is_partial || is_unconfirmed || has_copies_at_minority || self.is_out_of_sight())
+    }
+
+    /// Whether a mirror's upstream may be taking writes that no reply shows.
+    pub fn is_out_of_sight(&self) -> bool {
+        let feeds = self.feeds.iter().map(|feed| &feed.report.condition);
+        let mut conditions = feeds.chain([&self.condition]);
+        let is_unreachable = |it: &Condition| it.reason == reason::UPSTREAM_UNREACHABLE.code;
+        self.lacks_majority || conditions.any(is_unreachable)
     }
 }
 

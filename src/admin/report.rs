@@ -358,6 +358,7 @@ pub(super) fn source_report_with(
     let advisor = &source.info.advisor;
     let feeds = feeds.map(|at| (at, &source.feeds[at]));
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
+    let is_out_of_sight = source.is_out_of_sight();
     let losses = UnacknowledgedLossReport::all(source);
     let mut capabilities = source.info.capabilities;
     capabilities.can_abandon |=
@@ -383,7 +384,7 @@ pub(super) fn source_report_with(
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
-        feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), source)).collect(),
+        feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), source, is_out_of_sight)).collect(),
         capture: source
             .routed
             .as_ref()
@@ -424,7 +425,12 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
     }
 }
 
-fn feed_report(feed: &FeedView, lag: LagReport, source: &SourceOverview) -> FeedStatusReport {
+fn feed_report(
+    feed: &FeedView,
+    lag: LagReport,
+    source: &SourceOverview,
+    is_out_of_sight: bool,
+) -> FeedStatusReport {
     let shown = &feed.report;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
@@ -439,7 +445,7 @@ fn feed_report(feed: &FeedView, lag: LagReport, source: &SourceOverview) -> Feed
         position: shown.position,
         durable_position: shown.durable_position,
         delta: shown.delta,
-        lag_messages: feed.lag_messages().filter(|lag| *lag > 0 || !source.lacks_majority),
+        lag_messages: feed.lag_messages().filter(|lag| *lag > 0 || !is_out_of_sight),
         lag,
         messages: shown.counters.messages,
         bytes: shown.counters.bytes,

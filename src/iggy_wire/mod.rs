@@ -29,6 +29,7 @@ mod options;
 pub mod record;
 pub mod run;
 pub mod session;
+pub(crate) mod uptime;
 pub(crate) mod users;
 pub(crate) mod v010;
 pub(crate) mod v08;

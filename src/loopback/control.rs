@@ -233,6 +233,7 @@ impl Control {
 
     /// Opens the port again.
     pub fn start(&self) -> io::Result<()> {
+        self.core().restarted_at = unix_micros();
         self.shared.listen()
     }
 

@@ -108,6 +108,8 @@ pub struct Core {
     pub(super) commit: u64,
     pub(super) faults: FaultTable,
     pub(super) starting_until: u64,
+    /// When the port was last opened again, or 0.
+    pub(super) restarted_at: u64,
     pub(super) connections: HashMap<u64, Connection>,
     last_connection: u64,
     /// The sessions of 0.9.
@@ -167,6 +169,7 @@ impl Core {
             commit: 0,
             faults: FaultTable::default(),
             starting_until: 0,
+            restarted_at: 0,
             connections: HashMap::new(),
             last_connection: 0,
             sessions: HashMap::new(),

@@ -54,7 +54,7 @@ impl Core {
         let release = self.settings.flavour == Flavour::Release && self.nodes.knows_routes();
         let answer = match call.head.code {
             codes::PING_CODE => None,
-            codes::GET_STATS_CODE => Some(self.stats().to_bytes()),
+            codes::GET_STATS_CODE => Some(self.stats(call.now).to_bytes()),
             codes::GET_CLUSTER_METADATA_CODE => Some(self.nodes.roster().to_bytes()),
             codes::DESCRIBE_OPTIONS_CODE => Some(self.describe(&decode(body)?)),
             codes::GET_ME_CODE => self.client(call.connection),
@@ -219,7 +219,7 @@ impl Core {
         Ok(PollRoutingResponse { consumer_session, primary })
     }
 
-    fn stats(&self) -> StatsResponse {
+    fn stats(&self, now: u64) -> StatsResponse {
         let topics = || self.streams.iter().flat_map(|(_, _, stream)| stream.topics.iter());
         let logs = || topics().flat_map(|(_, _, topic)| &topic.partitions).map(|p| &p.log);
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
@@ -230,8 +230,8 @@ impl Core {
             memory_usage: logs().map(|log| log.bytes()).sum(),
             total_memory: 0,
             available_memory: 0,
-            run_time: 0,
-            start_time: 0,
+            run_time: now.saturating_sub(self.restarted_at),
+            start_time: self.restarted_at,
             read_bytes: 0,
             written_bytes: 0,
             messages_size_bytes: logs().map(|log| log.bytes()).sum(),

@@ -100,6 +100,11 @@ impl ConnFailure {
         !matches!(self, ConnFailure::Closed | ConnFailure::TooLarge { .. })
     }
 
+    /// For how long the server had not answered when the connection ended.
+    pub(crate) fn silence(&self) -> Duration {
+        if let ConnFailure::Silent(duration) = self { *duration } else { Duration::ZERO }
+    }
+
     /// Whether the attempt failed before the server could answer a login.
     pub fn is_dial_failure(&self) -> bool {
         matches!(self, ConnFailure::Resolve { .. } | ConnFailure::Dial { .. }) || self.is_tls()

@@ -42,6 +42,7 @@ use crate::control::mirror::readiness::Names;
 use crate::daemon::last_seen::LastSeen;
 use crate::daemon::left_out::{self, LeftOut};
 use crate::iggy_client::admin::{AdminError, AdminErrorCause, ClusterAdmin};
+use crate::ingest::iggy::ledger::POSSIBLE_GAP;
 use crate::os::clock::wall;
 use crate::statefile::{FeedState, StateFiles};
 
@@ -273,7 +274,9 @@ impl Cutover<'_> {
             self.summary.failover_loss = Some(loss.unwrap_or_default());
         }
         // A running daemon may know of a gap that it has not saved yet.
+        let is_suspected = |loss: &serde_json::Value| loss["reason"] == POSSIBLE_GAP;
         self.summary.is_gapless = status["totals"]["gaps"].as_u64().unwrap_or(0) == 0
+            && !status["losses"].as_array().into_iter().flatten().any(is_suspected)
             && entries.iter().all(|entry| entry.counters.gaps == 0 && entry.gaps.is_empty());
         self.summary.copies = entries;
         Ok(())

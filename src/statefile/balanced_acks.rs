@@ -29,6 +29,8 @@ const MAX_SAVED_SPANS: usize = 8192;
 /// The most backlogs, and the most witnesses, in a state file. One of each takes at most 80 bytes
 /// of that limit.
 const MAX_SAVED_LOGS: usize = 8192;
+/// The ledgers fill the entry up to this size.
+const MAX_ENTRY_BYTES: usize = 1_000_000;
 
 /// Consecutive acks of one destination partition. This layout is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -113,12 +115,14 @@ pub(crate) fn short_fingerprint(message: &Fingerprint) -> u32 {
 }
 
 /// What a feed knows of its upstream log, apart from its position and its last message.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SavedLog {
-    /// Upstream's end offset, if the feed was behind.
+    /// Upstream's end offset, if the feed was behind. Release 0.8.0 reads this instead of `ledger`.
     pub backlog_end: Option<u64>,
     /// Its hash is a [`short_fingerprint`].
     pub witness: Witness,
+    /// The bytes of an `ingest::iggy::ledger::Ledger`, or none.
+    pub ledger: Vec<u8>,
 }
 
 /// The acks and the logs in a source's state files, by [`entry_key`].
@@ -153,7 +157,12 @@ impl SavedAcks {
             // Releases up to 0.7.0 saved only the first message of a backlog as its witness.
             let (heads, rest): (Vec<(u64, KnownMessage)>, _) =
                 postcard::take_from_bytes(rest).unwrap_or_default();
-            let witnesses: Vec<(u64, Witness)> = postcard::from_bytes(rest).unwrap_or_default();
+            let (witnesses, rest): (Vec<(u64, Witness)>, _) =
+                postcard::take_from_bytes(rest).unwrap_or_default();
+            let ledgers: Vec<(u64, Vec<u8>)> = postcard::from_bytes(rest).unwrap_or_default();
+            for (key, ledger) in ledgers {
+                logs.entry(key).or_default().ledger = ledger;
+            }
             for (key, end) in ends {
                 logs.entry(key).or_default().backlog_end = Some(end);
             }
@@ -175,7 +184,7 @@ impl SavedAcks {
 
     /// What was saved of the upstream log together with `entry`.
     pub(crate) fn log_of(&self, entry: &FeedState) -> SavedLog {
-        self.logs.get(&entry_key(entry)).copied().unwrap_or_default()
+        self.logs.get(&entry_key(entry)).cloned().unwrap_or_default()
     }
 
     /// A state file with the feeds of `state` and the acks that belong to them.
@@ -198,7 +207,9 @@ impl SavedAcks {
         let mut with_acks: Vec<(&FeedState, &BalancedAcks)> = Vec::new();
         let mut ends = Vec::new();
         let mut witnesses = Vec::new();
-        for (entry, acks, SavedLog { backlog_end, witness }) in feeds {
+        let mut ledgers = Vec::new();
+        for (entry, acks, SavedLog { backlog_end, witness, ledger }) in feeds {
+            ledgers.extend((!ledger.is_empty()).then(|| (entry_key(entry), ledger)));
             with_acks.extend((!acks.0.is_empty()).then_some((entry, acks)));
             ends.extend(backlog_end.map(|end| (entry_key(entry), end)));
             witnesses.extend((witness != Witness::default()).then(|| (entry_key(entry), witness)));
@@ -218,18 +229,29 @@ impl SavedAcks {
         let saved: Vec<_> =
             feeds.iter().map(|(entry, acks)| (entry_key(entry), acks.coarsened(step))).collect();
         let no_heads: &[(u64, KnownMessage)] = &[];
-        let bytes = match (saved.is_empty(), ends.is_empty(), witnesses.is_empty()) {
+        let is_last = witnesses.is_empty() && ledgers.is_empty();
+        let bytes = match (saved.is_empty(), ends.is_empty(), is_last) {
             (true, true, true) => return None,
             (false, true, true) => postcard::to_vec(&saved),
             (_, false, true) => postcard::to_vec(&(saved, ends)),
             (_, _, false) => postcard::to_vec(&(saved, ends, no_heads, witnesses)),
         };
+        let mut bytes = bytes.expect("serializing into memory does not fail");
+        let mut size = bytes.len();
+        ledgers.retain(|(_, ledger)| {
+            // The key and the length take at most 13 bytes.
+            size += ledger.len() + 13;
+            size <= MAX_ENTRY_BYTES
+        });
+        if !ledgers.is_empty() {
+            bytes.extend(postcard::to_vec(&ledgers).unwrap_or_default());
+        }
         Some(RoutedState {
             delivery: DeliveryState::default(),
             checkpoint: Checkpoint::Opaque(OpaqueCheckpoint {
                 kind: RESET_KIND.to_owned(),
                 version: MIRROR_ACKS_VERSION,
-                bytes: bytes.expect("serializing into memory does not fail"),
+                bytes,
                 display: "the latest acks of a balanced mirror".to_owned(),
             }),
         })
@@ -285,7 +307,7 @@ mod tests {
         feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>,
         log: SavedLog,
     ) -> Vec<u8> {
-        let feeds = feeds.map(|(entry, acks)| (entry, acks, log));
+        let feeds = feeds.map(|(entry, acks)| (entry, acks, log.clone()));
         let Checkpoint::Opaque(saved) = SavedAcks::encode(feeds).unwrap().checkpoint else {
             panic!("the acks are no slot")
         };
@@ -354,9 +376,22 @@ mod tests {
         let golden = include_bytes!("../../tests/golden/state/v1.mirror_witness");
         let message = Some(KnownMessage { offset: 8, hash: 9 });
         let appended = Some(AppendTime { offset: 10, micros: 11 });
-        let log =
-            SavedLog { backlog_end: Some(55), witness: Witness { start: 7, message, appended } };
-        assert_eq!(bytes_with_log([(&entry(), &acks_of(2))].into_iter(), log), golden);
+        let log = SavedLog {
+            backlog_end: Some(55),
+            witness: Witness { start: 7, message, appended },
+            ledger: Vec::new(),
+        };
+        assert_eq!(bytes_with_log([(&entry(), &acks_of(2))].into_iter(), log.clone()), golden);
         assert_eq!(log_in(golden), log);
+    }
+
+    #[test]
+    fn a_ledger_follows_the_lists_that_earlier_releases_read() {
+        let before = include_bytes!("../../tests/golden/state/v1.mirror_witness");
+        let log = SavedLog { ledger: vec![1, 2, 3], ..log_in(before) };
+        let bytes = bytes_with_log([(&entry(), &acks_of(2))].into_iter(), log.clone());
+        let key = postcard::to_vec(&entry_key(&entry())).unwrap();
+        assert_eq!(bytes, [&before[..], &[1], &key, &[3, 1, 2, 3]].concat());
+        assert_eq!(log_in(&bytes), log);
     }
 }

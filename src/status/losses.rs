@@ -40,7 +40,7 @@ impl LossKind {
     fn of(code: &str) -> LossKind {
         if code == reason::DESTINATION_LOST_TAIL.code {
             LossKind::Destination
-        } else if code == reason::ROWS_MISSED.code {
+        } else if code == reason::ROWS_MISSED.code || code == "possible_gap" {
             LossKind::Suspected
         } else {
             LossKind::Skipped

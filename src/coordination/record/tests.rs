@@ -178,8 +178,8 @@ fn a_backlog_and_a_witness_follow_the_record_of_its_partition() {
     let state = shard_file(0, entries());
     let acks = BalancedAcks::default();
     let witness = Witness { start: 7, ..Witness::default() };
-    let log = SavedLog { backlog_end: Some(5000), witness };
-    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, log)));
+    let log = SavedLog { backlog_end: Some(5000), witness, ledger: vec![1, 2] };
+    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, log.clone())));
     let files = files_of(&[state.with_routed(saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
     assert!(entries().iter().all(|entry| joined.log_of(entry) == log));

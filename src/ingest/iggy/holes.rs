@@ -5,12 +5,19 @@
 //! reservation. A poll from inside a hole returns the first message after it. No poll reads
 //! backwards, so the message before a hole takes a search.
 
+use std::ops::Range;
+
 /// The offsets that a server reserves at a time, unless it is configured otherwise.
 const RESERVATION: u64 = 65_536;
 
 /// Whether a partition begins at this offset if its server crashed before the first append.
 pub(crate) fn is_first_after_crash(offset: u64) -> bool {
     offset > 1 && offset % RESERVATION == 1
+}
+
+/// Whether a crash can have made the server skip some of these offsets.
+pub(crate) fn may_span_hole(offsets: Range<u64>) -> bool {
+    offsets.start.saturating_sub(1) / RESERVATION < offsets.end.saturating_sub(1) / RESERVATION
 }
 
 /// Finds the last message below a limit by polls of one message, 68 at most (I5).

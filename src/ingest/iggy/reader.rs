@@ -63,8 +63,9 @@ pub struct Reader {
     cursor: u64,
     /// The message before the cursor, if it is known.
     last_read_fingerprint: Option<Fingerprint>,
-    /// The message that the latest [`Outcome::OtherHistory`] has found in its place.
-    other_message: Option<Fingerprint>,
+    /// The message that the latest [`Outcome::OtherHistory`] has found in its place, and its append
+    /// time.
+    other_message: Option<(Fingerprint, UnixMicros)>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
@@ -187,7 +188,7 @@ impl Reader {
     }
 
     /// The message that an [`Outcome::OtherHistory`] has found before the cursor.
-    pub(crate) fn other_message(&self) -> Option<(u64, Fingerprint)> {
+    pub(crate) fn other_message(&self) -> Option<(u64, (Fingerprint, UnixMicros))> {
         self.cursor.checked_sub(1).zip(self.other_message)
     }
 
@@ -615,7 +616,7 @@ impl Reader {
             .corrected_end_offset(polled.current_offset.saturating_add(1))
             .max(run.next_offset());
         let reply = self.describe_reply(&run, size);
-        let run = match self.check_reply_continuity(asked, run) {
+        let run = match self.check_reply_continuity(asked, run, first_appended_at) {
             Ok(run) => run,
             Err(outcome) => return outcome,
         };
@@ -736,7 +737,12 @@ impl Reader {
     /// Checks that a reply begins at the requested offset. If the poll read the last message again,
     /// checks that it is unchanged and removes it. Messages before a hole are kept, and the next
     /// poll finds the hole.
-    fn check_reply_continuity(&mut self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
+    fn check_reply_continuity(
+        &mut self,
+        asked: u64,
+        run: Run,
+        appended_at: Option<UnixMicros>,
+    ) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
             return Err(Outcome::Wrong(format!("asked for offset {asked}, got {first}")));
@@ -753,8 +759,9 @@ impl Reader {
             )));
         };
         let seen = run.first().map(|message| fingerprint(&message));
-        if seen != Some(expected) && !Sabotage::ForkNotNoticed.is_on() {
-            self.other_message = seen;
+        let is_newer = appended_at.is_some_and(|at| self.anchor.is_older_than(self.cursor, at));
+        if (seen != Some(expected) || is_newer) && !Sabotage::ForkNotNoticed.is_on() {
+            self.other_message = seen.zip(appended_at);
             return Err(Outcome::OtherHistory(format!(
                 "offset {asked} holds another message than the one read there: expected \
                  {expected}, \

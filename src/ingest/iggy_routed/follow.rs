@@ -81,8 +81,11 @@ impl Follow {
             !row.is_some_and(|row| row.is_empty_and_newer_than(record.appended_at()))
         };
         let own_records = records.iter().filter(is_own);
-        let mut cursors =
-            own_records.flat_map(Record::messages).map(|it| PartitionCursor::after(&it));
+        // Without an origin time, a topic that is newer than the message may only repeat it.
+        let is_newer = (1..self.created_at).contains(&wanted.reply.appended_at);
+        let messages = own_records.flat_map(Record::messages);
+        let copies = messages.filter(|message| message.origin_timestamp > 0 || !is_newer);
+        let mut cursors = copies.map(|message| PartitionCursor::after(&message));
         if let Some(cursor) = cursors.find(|cursor| cursor.basis == wanted.basis) {
             self.found.insert(partition, cursor);
             self.wanted.pop();

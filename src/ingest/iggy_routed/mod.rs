@@ -9,11 +9,12 @@
 //! Their answers are used one after the other, each when the page before it has been appended.
 //! [`watch`] finds the partitions that have grown, [`upstream`] chooses the other requests and
 //! applies the [`policy`], [`partition`] interprets polls, and this file turns pages into batches
-//! and keeps their [`position`].
+//! and keeps their [`position`]. The [`ledgers`] count what was seen and not read.
 
 mod advice;
 mod follow;
 pub(crate) mod io;
+mod ledgers;
 mod nodes;
 mod partition;
 mod policy;
@@ -444,7 +445,9 @@ impl Source for RoutedMirror {
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        self.acked.checkpoint()
+        let mut saved = self.acked.clone();
+        self.upstream.save_ledgers_with(&mut saved);
+        saved.checkpoint()
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {

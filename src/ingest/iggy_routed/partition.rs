@@ -142,7 +142,7 @@ pub(super) struct PartitionReader {
     has_tried_anchor: bool,
     jump: Option<OffsetJump>,
     /// An end that the log reports although it has no message from the cursor to it.
-    vanished_end: Option<u64>,
+    pub vanished_end: Option<u64>,
     /// The most new messages to ask for; `None` before the first reply.
     count: Option<u32>,
     /// The number of messages in the latest reply, and their mean size in the latest that had any.
@@ -222,15 +222,6 @@ impl PartitionReader {
         // reach the first message that was polled and not yet accepted.
         let end = if cursor.next == 0 { untied.next } else { cursor.next };
         KnownLog { topic_created_at, partition: id, partition_created_at: None, end, witness }
-    }
-
-    /// The number of messages from `cursor` on that the log is known to have had.
-    pub fn backlog(&self, cursor: PartitionCursor) -> u64 {
-        // A reply that has skipped the cursor may be that of the next log, unless it is the first.
-        let is_own = |after: &PartitionCursor| cursor.next == 0 || after.next - 1 == cursor.next;
-        let untied = self.untied_message.map(|(after, _)| after).filter(is_own);
-        let untied_end = untied.map_or(0, |after| after.reply.end);
-        cursor.backlog().max(untied_end.saturating_sub(cursor.next))
     }
 
     /// Returns the verdict on an observation. A short log is probed with every other poll.
@@ -558,8 +549,11 @@ impl PartitionReader {
 /// Takes a reply that begins at the cursor, or with the message before it.
 fn accept(cursor: PartitionCursor, reply: PollReply<'_>, end: u64) -> PollOutcome {
     let first = reply.records.iter().flat_map(Record::messages).next();
+    // A log that was written anew may have an equal message there.
+    let appended_at = reply.records.first().map_or(0, |record| record.appended_at().0);
+    let is_newer = (1..appended_at).contains(&cursor.reply.appended_at);
     if let Some(seen) = first.filter(|it| it.offset < cursor.next)
-        && !PartitionCursor::after(&seen).is_same(cursor)
+        && (is_newer || !PartitionCursor::after(&seen).is_same(cursor))
     {
         return PollOutcome::Doubtful(reply.shown(seen.offset, cursor));
     }

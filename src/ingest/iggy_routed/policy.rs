@@ -3,20 +3,21 @@
 use super::advice::report;
 use super::position::{Basis, PartitionCursor};
 use crate::config::{InitialOffset, OnHistoryChanged, OnOffsetExpired, RoutedMirrorPlan};
+use crate::ingest::iggy::ledger::{Ledger, POSSIBLE_GAP};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::problem::Problem;
 use crate::status::reason;
 
-/// Stops the source, or lets it read the next log from its first message. The ended log is known
-/// to have had `unread` messages. At least one counts as lost, because more may have followed.
+/// Stops the source, or lets it read the next log from its first message. The ledger has reported
+/// `unread` messages of the ended log. Without such a report, a loss of unknown size is suspected.
 pub(super) fn apply_on_history_changed(
     plan: &RoutedMirrorPlan,
     cx: &mut SourceCtx<'_>,
     mut problem: Problem,
-    unread: u64,
+    unread: Option<u64>,
 ) -> Result<(), SourceError> {
-    if unread > 0 {
+    if let Some(unread @ 1..) = unread {
         problem.detail += &format!("; {unread} messages that it had before were not read");
     }
     if plan.on_history_changed == OnHistoryChanged::Fail {
@@ -24,7 +25,10 @@ pub(super) fn apply_on_history_changed(
     }
     let Problem { reason, detail, .. } = problem;
     let text = format!("{}: {detail}; the copy restarts at the first message", reason.code);
-    report(cx, (reason.code, unread.max(1)), text);
+    match unread {
+        Some(_) => cx.warn(text),
+        None => report(cx, (POSSIBLE_GAP, 1), text),
+    }
     cx.request(Action::NewEpoch);
     Ok(())
 }
@@ -34,7 +38,7 @@ pub(super) fn apply_on_history_changed(
 pub(super) fn apply_on_offset_expired(
     plan: &RoutedMirrorPlan,
     cx: &mut SourceCtx<'_>,
-    subject: &str,
+    (subject, ledger): (&str, Option<&mut Ledger>),
     next: u64,
     log: std::ops::Range<u64>,
 ) -> Result<PartitionCursor, SourceError> {
@@ -53,7 +57,10 @@ pub(super) fn apply_on_offset_expired(
         }
         _ => PartitionCursor::at_log_start(log.start),
     };
-    let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
-    report(cx, lost, format!("offset_expired: {detail}; the copy continues at {}", cursor.next));
+    let text = format!("offset_expired: {detail}; the copy continues at {}", cursor.next);
+    match ledger.map_or(1, |ledger| ledger.observe_start(cursor.next)) {
+        0 => cx.warn(text),
+        count => report(cx, (reason::OFFSET_EXPIRED.code, count), text),
+    }
     Ok(cursor)
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::TopicName;
 use crate::config::{InitialOffset, ROUTED_MIRROR, RoutedMirrorPlan};
-use crate::iggy_wire::{MessageView, Record, TopicInfo};
+use crate::iggy_wire::{MessageView, PartitionInfo, Record, TopicInfo};
 use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::ingest::iggy::log_identity::{KnownLog, Observer, ShownMessage};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
@@ -20,7 +20,7 @@ const MAX_OVERLAP_BYTES: usize = 16 << 10;
 /// The partitions that the position names as text.
 const MAX_SHOWN: usize = 16;
 
-/// The position in one partition. The default is that of a new partition.
+/// The position in one partition. The default begins wherever the log does.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(super) struct PartitionCursor {
     pub next: u64,
@@ -106,11 +106,6 @@ impl PartitionCursor {
         }
     }
 
-    /// The number of messages that the log is known to have had from the cursor on.
-    pub fn backlog(self) -> u64 {
-        self.reply.end.saturating_sub(self.next)
-    }
-
     pub fn has_message(self) -> bool {
         matches!(self.basis, Basis::Message { .. })
     }
@@ -139,9 +134,26 @@ pub(super) struct TopicPosition {
     /// Microseconds since the Unix epoch; `None` until the topic has been seen.
     pub created_at: Option<u64>,
     pub partitions: BTreeMap<u32, PartitionCursor>,
+    /// The encoded ledgers, which are saved behind the [`ReplyFacts`]. A session takes them over.
+    #[serde(skip)]
+    pub ledgers: BTreeMap<u32, Vec<u8>>,
+    /// How often this process has moved on to another log.
+    #[serde(skip)]
+    pub endings: u32,
 }
 
 impl TopicPosition {
+    pub fn cursor(&self, partition: u32) -> PartitionCursor {
+        self.partitions.get(&partition).copied().unwrap_or_default()
+    }
+
+    /// Gives `cursor` to each partition that has none. Returns whether there was one.
+    pub fn add_partitions(&mut self, rows: &[PartitionInfo], cursor: PartitionCursor) -> bool {
+        let before = self.partitions.len();
+        rows.iter().for_each(|row| _ = self.partitions.entry(row.id).or_insert(cursor));
+        self.partitions.len() > before
+    }
+
     /// Applies `initial_offset`. What appears later begins at its first message.
     pub fn start(&mut self, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
         self.is_started = true;
@@ -167,7 +179,7 @@ impl TopicPosition {
                 partition: row.id,
                 ..KnownLog::default()
             };
-            let cursor = self.partitions.get(&row.id).copied().unwrap_or_default();
+            let cursor = self.cursor(row.id);
             let is_at_end = match cursor.basis {
                 Basis::Earliest => true,
                 Basis::Reached | Basis::Configured => cursor.next == row.end(),
@@ -205,13 +217,17 @@ impl MirrorPosition {
     }
 
     pub fn cursor(&self, place: usize, partition: u32) -> PartitionCursor {
-        self.topics[place].partitions.get(&partition).copied().unwrap_or_default()
+        self.topics[place].cursor(partition)
     }
 
     pub fn checkpoint(&self) -> Checkpoint {
         let cursors = self.topics.iter().flat_map(|topic| topic.partitions.values());
         let facts: Vec<ReplyFacts> = cursors.map(|cursor| cursor.reply).collect();
+        let ledgers = Vec::from_iter(self.topics.iter().map(|topic| &topic.ledgers));
         match facts.iter().all(|it| *it == ReplyFacts::default()) {
+            _ if ledgers.iter().any(|it| !it.is_empty()) => {
+                FORMAT.encode(&(self, facts, ledgers), self.to_string())
+            }
             true => FORMAT.encode(self, self.to_string()),
             false => FORMAT.encode(&(self, facts), self.to_string()),
         }
@@ -224,6 +240,9 @@ impl MirrorPosition {
         };
         let cursors = position.topics.iter_mut().flat_map(|topic| topic.partitions.values_mut());
         cursors.zip(facts).for_each(|(cursor, facts)| cursor.reply = facts);
+        if let Ok((_, _, all)) = FORMAT.decode::<(MirrorPosition, Vec<ReplyFacts>, Vec<_>)>(saved) {
+            position.topics.iter_mut().zip(all).for_each(|(topic, it)| topic.ledgers = it);
+        }
         Ok(position)
     }
 }
@@ -258,6 +277,7 @@ pub(crate) fn rewound(
     let mut position = MirrorPosition::decode(saved)?;
     let place = position.place(name);
     let topic = &mut position.topics[place];
+    topic.ledgers.retain(|id, _| partition.is_some_and(|partition| partition != *id));
     if let Some(partition) = partition {
         topic.partitions.insert(partition, PartitionCursor::default());
     } else {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::follow::Follow;
+use super::ledgers::TopicLedgers;
 use super::partition::PartitionReader;
 use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use super::upstream::UpstreamRequest;
@@ -36,11 +37,14 @@ pub(super) struct UpstreamTopic {
     pub no_copy: Option<(u64, u32)>,
     /// The doubt whether the name still belongs to the topic that was read.
     judge: Judge,
+    pub ledgers: TopicLedgers,
 }
 
 impl UpstreamTopic {
-    pub fn at(place: usize) -> UpstreamTopic {
-        UpstreamTopic { place, ..UpstreamTopic::default() }
+    /// The topic at this place of the position, when a session begins.
+    pub fn at(place: usize, position: &mut MirrorPosition, mut ledgers: TopicLedgers) -> Self {
+        ledgers.begin_session(&mut position.topics[place]);
+        UpstreamTopic { place, ledgers, ..UpstreamTopic::default() }
     }
 
     pub fn may_poll(&self, now: Millis) -> bool {

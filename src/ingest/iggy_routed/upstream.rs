@@ -94,8 +94,20 @@ pub(super) struct UpstreamSession {
 
 impl UpstreamSession {
     pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut MirrorPosition) -> UpstreamSession {
-        let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
-        let topics = places.map(UpstreamTopic::at).collect();
+        UpstreamSession::after(Vec::new(), plan, position)
+    }
+
+    /// The session that takes over the ledgers of the `former` topics.
+    fn after(
+        former: Vec<UpstreamTopic>,
+        plan: Arc<RoutedMirrorPlan>,
+        position: &mut MirrorPosition,
+    ) -> UpstreamSession {
+        let mut ledgers = former.into_iter().map(|topic| topic.ledgers);
+        let topics = Vec::from_iter(plan.topics.iter().map(|topic| {
+            let place = position.place(&topic.upstream);
+            UpstreamTopic::at(place, position, ledgers.next().unwrap_or_default())
+        }));
         UpstreamSession {
             plan,
             topics,
@@ -109,7 +121,12 @@ impl UpstreamSession {
 
     pub fn restart(&mut self, position: &mut MirrorPosition) {
         let nodes = self.nodes.take_for_next_session();
-        *self = UpstreamSession { nodes, ..UpstreamSession::new(self.plan.clone(), position) };
+        let next = Self::after(std::mem::take(&mut self.topics), self.plan.clone(), position);
+        *self = UpstreamSession { nodes, ..next };
+    }
+
+    pub fn save_ledgers_with(&self, acked: &mut MirrorPosition) {
+        self.topics.iter().for_each(|it| it.ledgers.save_with(&mut acked.topics[it.place]));
     }
 
     /// Returns whether another node is read from now on.

@@ -9,6 +9,7 @@ use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_client::admin::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::iggy_wire::{PollFrom, Verify};
+use crate::ingest::iggy::ledger::Ledger;
 use crate::ingest::iggy::log_identity::{KnownLog, Observation};
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::topics::{self, Refusal};
@@ -96,7 +97,12 @@ impl UpstreamInventory {
             let has_messages = info.partition(id).is_some_and(|row| row.messages_count > 0);
             Ok(((topic.upstream.clone(), id), CopyProgress { has_messages, ..progress }))
         });
-        let partitions = partitions.await?.into_iter().collect();
+        let mut partitions = partitions.await?.into_iter().collect();
+        let control = files.control(&source.key);
+        let entries = saved.values().flat_map(BTreeMap::values);
+        for entry in entries.filter(|entry| control.retired_at(&entry.upstream).is_none()) {
+            add_owed(&mut partitions, entry, &logs);
+        }
         let refused = found.refused;
         let leader = up.view().and_then(|view| view.leader_name.clone());
         Ok(UpstreamInventory { topics, refused, unmatched, deleted, partitions, leader })
@@ -149,6 +155,25 @@ impl UpstreamInventory {
             let then = first.partitions.get(*key);
             !now.is_copied && then.is_some_and(|then| now.position < Some(then.end))
         })
+    }
+}
+
+/// Keeps a partition behind while its ledger owes messages that upstream no longer shows. They are
+/// in doubt until the mirror has copied them or has recorded their loss.
+fn add_owed(
+    partitions: &mut BTreeMap<(TopicName, u32), CopyProgress>,
+    entry: &FeedState,
+    logs: &SavedAcks,
+) {
+    let end = Ledger::of_entry(entry, &logs.log_of(entry)).balance().end;
+    if end <= entry.position || entry.gaps.last().is_some_and(|gap| gap.last >= entry.position) {
+        return;
+    }
+    let created_at = entry.upstream_created_at;
+    let absent = CopyProgress { created_at, ..CopyProgress::default() };
+    let shown = partitions.entry((entry.upstream.clone(), entry.partition)).or_insert(absent);
+    if shown.created_at == created_at && shown.end < end {
+        *shown = CopyProgress { end, position: Some(entry.position), ..absent };
     }
 }
 

@@ -149,13 +149,18 @@ impl ReversedTopic<'_> {
         }
     }
 
+    /// Whether the mirror has seen the original deleted or renamed, by the proof of `prune`.
+    fn is_departure_proven(&self, control: &ControlState) -> bool {
+        let departures = control.departures(&self.outcomes[0].1.upstream);
+        old_copies::is_departure_proven(&departures, self.outcomes.iter().map(|(_, old)| *old))
+    }
+
     /// Keeps the proof of the original's deletion for `prune`, if the copy becomes the leftover of
     /// a whole topic. The positions that name the original are about to go.
     fn pass_on_departure(&self, control: &mut ControlState, is_leftover: bool) {
         let (_, old) = self.outcomes[0];
         let mut departures = control.departures(&old.upstream);
-        let entries = self.outcomes.iter().map(|(_, old)| *old);
-        if is_leftover && old_copies::is_departure_proven(&departures, entries) {
+        if is_leftover && self.is_departure_proven(control) {
             departures.insert(UNKNOWN_CREATION, Departure::Deleted);
         } else {
             departures.remove(UNKNOWN_CREATION);
@@ -256,6 +261,7 @@ impl DeletionSearch<'_> {
         let is_recorded =
             self.control.leftover(name).is_some_and(|it| it.created_at == copy.created_at);
         if is_recorded
+            || self.control.departures(original).has_unexplained()
             || !old_copies::was_outlived(copy.created_at, oldest)
             || !self.is_marked(name, original).await?
             || down.topic(original).await?.is_some()
@@ -355,10 +361,11 @@ impl DeletionSearch<'_> {
                 && leftover.created_at == topic.copy.created_at
                 && topic.outcomes.iter().all(|(_, old)| is_covered(old))
         });
-        if is_recorded || self.control.retired_at(&old.upstream).is_some() {
-            return Ok(true);
+        if is_recorded || !topic.is_departure_proven(self.control) {
+            return Ok(is_recorded);
         }
-        self.is_marked(&old.downstream, &old.upstream).await
+        let is_retired = self.control.retired_at(&old.upstream).is_some();
+        Ok(is_retired || self.is_marked(&old.downstream, &old.upstream).await?)
     }
 
     /// Whether a topic of the new primary is marked as a copy of a topic with this name.

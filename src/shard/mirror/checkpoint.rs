@@ -20,6 +20,7 @@ use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
 use crate::ingest::iggy::fingerprint::fingerprint;
+use crate::ingest::iggy::ledger::LogLoss;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
@@ -321,11 +322,11 @@ impl MirrorCheckpoint {
         self.needs_urgent_save = true;
     }
 
-    /// Records the offsets between the position that a reset has forgotten and the start of the new
-    /// copy as a gap.
-    pub fn record_gap_of_reset(&mut self, ctx: &Ctx<'_>, forgotten_position: Option<u64>) {
+    /// Records a gap up to the start of a new copy, if it should have begun at the offset
+    /// `owed_from`.
+    pub fn record_gap_before_start(&mut self, ctx: &Ctx<'_>, owed_from: Option<u64>) {
         let start = self.state_entry.position;
-        if let Some(first) = forgotten_position.filter(|first| *first < start) {
+        if let Some(first) = owed_from.filter(|first| *first < start) {
             let gap = self.new_gap(ctx, first..start);
             self.state_entry.record_gap(gap, start - first);
         }
@@ -528,21 +529,27 @@ impl MirrorCheckpoint {
 
     /// Keeps a loss of `count` messages that is not certain, until the shard reports it.
     pub fn suspect_loss(&mut self, ctx: &Ctx<'_>, reason: &str, count: u64, cause: &str) {
-        self.report_loss(ctx, LossKind::Suspected, reason, count, cause);
+        let loss = self.new_loss(ctx, reason, count, cause);
+        self.unreported_losses.push(Loss { kind: LossKind::Suspected, ..loss });
     }
 
-    /// Keeps a loss that no gap record can describe, because it lies in another log.
-    pub fn report_loss(
-        &mut self,
-        ctx: &Ctx<'_>,
-        kind: LossKind,
-        reason: &str,
-        count: u64,
-        cause: &str,
-    ) {
+    /// Keeps a loss of the ledger that no gap record describes, and saves the ledger without it.
+    pub fn report_log_loss(&mut self, ctx: &mut Ctx<'_>, loss: &LogLoss) {
+        let cause = loss.describe(self.state_entry.partition);
+        self.unreported_losses.push(self.new_loss(ctx, loss.reason(), loss.count(), &cause));
+        self.mark_changed(ctx);
+    }
+
+    /// Reports the offsets of `loss` as a suspected loss, unless it has none.
+    pub fn suspect_offsets(&mut self, ctx: &mut Ctx<'_>, loss: LogLoss) {
+        if loss.count() > 0 {
+            self.report_log_loss(ctx, &LogLoss { certain_end: loss.first, ..loss });
+        }
+    }
+
+    fn new_loss(&self, ctx: &Ctx<'_>, reason: &str, count: u64, cause: &str) -> Loss {
         let subject = partition_subject(&self.state_entry.upstream, self.state_entry.partition);
-        let loss = Loss::new(reason, &subject, count, cause, ctx.now.wall);
-        self.unreported_losses.push(Loss { kind, ..loss });
+        Loss::new(reason, &subject, count, cause, ctx.now.wall)
     }
 
     /// The gap of [`MirrorCheckpoint::record_deleted_backlog`], if the current upstream topic has
@@ -556,16 +563,15 @@ impl MirrorCheckpoint {
         })
     }
 
-    /// Withdraws that gap if `row`, which belongs to the same topic, has its messages, and returns
-    /// its end. A partition that was deleted and added again does not have them.
-    pub fn withdraw_deleted_backlog(&mut self, row: &PartitionInfo) -> Option<u64> {
+    /// Withdraws that gap if `row`, which belongs to the same topic, has its messages. A partition
+    /// that was deleted and added again does not have them.
+    pub fn withdraw_deleted_backlog(&mut self, row: &PartitionInfo) {
         let is_back = |gap: &Gap| row.end() > gap.last && row.created_at <= gap.found_at;
-        let gap = self.deleted_backlog().filter(is_back)?;
+        let Some(gap) = self.deleted_backlog().filter(is_back) else { return };
         let FeedState { gaps, counters, .. } = &mut self.state_entry;
         gaps.pop();
         counters.gaps = counters.gaps.saturating_sub(1);
         counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
-        Some(gap.last + 1)
     }
 
     /// Takes over the result of a comparison: the destination ends at `end`, which corresponds to

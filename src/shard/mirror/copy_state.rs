@@ -15,6 +15,7 @@ use super::resuming::locate::CopyStart;
 use super::stop::destination_lost_reason;
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{Polled, Verify};
+use crate::ingest::iggy::ledger::LogLoss;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
 
@@ -44,7 +45,7 @@ impl CopyState<'_> {
     /// the reply that has shown the start.
     pub fn start_copy(
         &mut self,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         at: CopyStart,
         target: CopyTarget,
         polled: &Polled,
@@ -56,7 +57,7 @@ impl CopyState<'_> {
             && self.checkpoint.deleted_backlog().is_none()
             && (at.offset, self.checkpoint.position()) == (0, 0)
             && self.checkpoint.expected_destination_end() == Some(end);
-        if self.history.begin_new_copy(self.checkpoint, is_begun) {
+        if self.history.begin_new_copy(self.checkpoint) {
             self.checkpoint.restart_after_destination_loss(
                 ctx,
                 at.offset,
@@ -65,10 +66,17 @@ impl CopyState<'_> {
                 created_at,
             );
         } else if !is_begun {
+            // The first messages of a log that continues or repeats the copy are no loss.
+            let start = if repeats.is_empty() { at.log_start } else { 0 };
+            let expired = self.history.begin_reading(start, ctx.now.mono);
+            let owed_from = expired.filter(LogLoss::is_certain).map(|loss| loss.first);
             self.checkpoint.mark_outdated_gaps(upstream);
             self.checkpoint.start_copy(at.offset, end, upstream, created_at);
             self.checkpoint.set_message_before_start(at.message_before_start);
-            self.checkpoint.record_gap_of_reset(ctx, at.forgotten_position);
+            self.checkpoint.record_gap_before_start(ctx, at.forgotten_position.or(owed_from));
+            if let Some(loss) = expired.filter(|_| owed_from.is_none()) {
+                self.checkpoint.report_log_loss(ctx, &loss);
+            }
             self.checkpoint.record_repeats(ctx, repeats);
         }
         self.history.handle_log_start(at.log_start);

@@ -40,7 +40,7 @@ use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 use crate::status::losses::Loss;
 use crate::status::reason::{self, Reason};
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 pub(crate) struct Feed {
     stage: FeedStage,
@@ -89,8 +89,8 @@ impl Feed {
     }
 
     /// What to save of the upstream log together with the entry.
-    pub fn saved_log(&self) -> SavedLog {
-        self.parts.upstream.history().saved_log(self.parts.checkpoint.position())
+    pub fn saved_log(&self, now: UnixMicros) -> SavedLog {
+        self.parts.upstream.history().saved_log(now)
     }
 
     /// Returns the cause of the newest gap once, if the destination has lost those messages.
@@ -128,7 +128,7 @@ impl Feed {
     /// Takes over what was saved together with the feed's entry.
     pub fn restore(&mut self, acks: BalancedAcks, log: SavedLog) {
         self.parts.checkpoint.balanced_acks = acks;
-        self.parts.upstream.history_mut().restore(log);
+        self.parts.upstream.history_mut().restore(self.parts.checkpoint.state_entry(), &log);
     }
 
     /// When the feed must next check that the destination returns an acked message.
@@ -161,14 +161,15 @@ impl Feed {
         self.parts.buffers.set_share_given_up(ctx, gives_up_share);
         // What a cutover leaves behind is reported by that command.
         if self.cutover_pause.is_none() {
-            self.parts.upstream.close_ended_accounts(&mut self.parts.checkpoint, ctx, self.stage);
+            self.parts.upstream.close_ended_logs(&mut self.parts.checkpoint, ctx, self.stage);
         }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
         if !self.poller.later_tie.holds_records() {
-            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
+            let has_queue = !self.parts.destination.writer().is_empty();
+            self.parts.upstream.confirm_end_if_read(&self.parts.checkpoint, ctx, has_queue);
         }
         self.save_known_log(ctx);
         self.parts.record_pacing_wait(ctx);
@@ -188,9 +189,8 @@ impl Feed {
 
     /// Requests a regular save for a new witness or backlog. A feed that drains has a last save.
     fn save_known_log(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(position) = self.entry().map(|entry| entry.position) else { return };
-        let history = self.parts.upstream.history_mut();
-        if history.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
+        let has_news = self.parts.upstream.history_mut().poll_save(&self.parts.checkpoint, ctx);
+        if has_news && self.entry().is_some() && !ctx.draining {
             self.parts.checkpoint.mark_changed(ctx);
         }
     }
@@ -456,7 +456,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history_mut().handle_resumed();
+        parts.upstream.history_mut().handle_resumed(ctx.now.mono);
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
@@ -667,11 +667,16 @@ impl Feed {
             self.read_back.has_caused_resume = false;
             self.kept_copy = KeptCopyCheck::default();
         }
+        let is_up = conn == self.parts.upstream.conn();
+        let is_fault = cause.is_unintended_close();
+        if is_up && is_fault {
+            let since = ctx.now.wall.0.saturating_sub(cause.silence().as_micros() as u64);
+            let ledger = self.parts.upstream.history_mut().ledger_at(&self.parts.checkpoint);
+            ledger.handle_outage(UnixMicros(since));
+        }
         if self.is_ended() {
             return;
         }
-        let is_up = conn == self.parts.upstream.conn();
-        let is_fault = cause.is_unintended_close();
         if is_fault {
             self.parts.checkpoint.record_error(cause.to_string());
             self.restart_grace_periods(conn);

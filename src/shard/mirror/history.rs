@@ -1,12 +1,14 @@
 //! Shows a feed's lookups and polls to the judge of `ingest::iggy::log_identity`, and applies
 //! `on_history_changed` when the copied log has ended.
 //!
-//! The [accounts](super::accounts) record the log's uncopied messages first. The policy decides
+//! The feed's ledger counts the log's uncopied messages first, in [`closing`]. The policy decides
 //! only what happens next.
+
+mod closing;
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::accounts::LogAccounts;
+use self::closing::Renames;
 use super::checkpoint::MirrorCheckpoint;
 use super::event::{MirrorEvent, SavedStartOffset};
 use super::node::UpstreamNode;
@@ -15,9 +17,11 @@ use super::topic::UpstreamTopic;
 use crate::batch::{Fingerprint, TopicName};
 use crate::config::OnHistoryChanged;
 use crate::iggy_client::event::ConnId;
+use crate::iggy_wire::uptime::started_by;
 use crate::iggy_wire::v08::CreationTime;
-use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, TopicInfo};
+use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, Reply, TopicInfo};
 use crate::ingest::iggy::fingerprint::{end_of_log_shown, fingerprint, is_from_deleted_topic};
+use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause};
 use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
@@ -26,11 +30,12 @@ use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
+use crate::statefile::FeedState;
 use crate::statefile::balanced_acks::{SavedLog, short_fingerprint};
 use crate::statefile::control::StopCause;
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
 use crate::status::reason::{self, Reason};
-use crate::time::Millis;
+use crate::time::{Millis, Now, UnixMicros};
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +55,11 @@ pub(crate) struct UpstreamHistory {
     /// Its message counts only while the checkpoint has no last one.
     witness: Witness,
     is_witness_unsaved: bool,
-    accounts: LogAccounts,
+    /// It counts nothing until the feed has a position. The provisioner's ledger does until then.
+    ledger: Ledger,
+    renames: Renames,
+    /// Whether the end that the reader knows no longer counts as a backlog.
+    has_dropped_backlog: bool,
     /// Set if the next resume must start a new copy.
     new_copy_cause: Option<NewCopyCause>,
     /// The start offset that the control thread chose and saved when it first saw this partition.
@@ -78,7 +87,12 @@ impl UpstreamHistory {
             judge: Judge::default(),
             witness: Witness::default(),
             is_witness_unsaved: false,
-            accounts: LogAccounts::default(),
+            ledger: match &spec.saved {
+                Some(entry) => Ledger::of_entry(entry, &SavedLog::default()),
+                None => Ledger::new(spec.partition),
+            },
+            renames: Renames::default(),
+            has_dropped_backlog: false,
             new_copy_cause: None,
             fixed_start: None,
             tried_message_before_start: false,
@@ -97,8 +111,18 @@ impl UpstreamHistory {
         &self.topic
     }
 
-    pub fn accounts(&self) -> &LogAccounts {
-        &self.accounts
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    pub fn balance(&self) -> Balance {
+        self.ledger.balance()
+    }
+
+    /// The ledger, once it knows the position of `checkpoint`.
+    pub fn ledger_at(&mut self, checkpoint: &MirrorCheckpoint) -> &mut Ledger {
+        self.ledger.record_position(checkpoint.position());
+        &mut self.ledger
     }
 
     /// Moves the feed to `conn`, and returns the connection that it leaves.
@@ -130,16 +154,16 @@ impl UpstreamHistory {
                 let start = start.as_deref().copied();
                 self.fixed_start = start.filter(|_| checkpoint.entry_with_position().is_none());
                 if matches!(stop, Some((StopCause::HistoryLost, _))) {
-                    self.accounts.restore_closed();
+                    self.ledger.close(LossCause::Rewritten, 0, Millis(0));
                 }
             }
-            MirrorEvent::Renamed(created_at) => self.accounts.handle_renamed(created_at),
+            MirrorEvent::Renamed(created_at) => self.renames.insert(created_at),
             MirrorEvent::RenamedHere(created_at) => {
                 self.renamed_here = Some(created_at);
                 self.is_stop_outdated |= self.topic.older_topic_since().is_some();
             }
             MirrorEvent::EndAfterRename { created_at, end } => {
-                self.accounts.handle_end_after_rename(created_at, end)
+                self.renames.end_under_new_name = Some((created_at, end))
             }
             MirrorEvent::Discovered => self.topic.handle_discovered(),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.topic.handle_deleted(is_deleted),
@@ -150,21 +174,23 @@ impl UpstreamHistory {
     }
 
     /// Takes over what was saved together with the feed's entry.
-    pub fn restore(&mut self, saved: SavedLog) {
+    pub fn restore(&mut self, entry: &FeedState, saved: &SavedLog) {
         self.witness = saved.witness;
-        saved.backlog_end.into_iter().for_each(|end| self.accounts.restore(end));
+        if saved.backlog_end.is_some() || !saved.ledger.is_empty() {
+            self.ledger = Ledger::of_entry(entry, saved);
+        }
     }
 
-    /// What to save together with `position`.
-    pub fn saved_log(&self, position: u64) -> SavedLog {
-        let backlog_end = self.accounts.known_end().saved_beyond(position);
-        SavedLog { backlog_end, witness: self.witness }
+    /// What to save together with the feed's entry.
+    pub fn saved_log(&self, now: UnixMicros) -> SavedLog {
+        let backlog_end = self.ledger.saved_backlog_end();
+        SavedLog { backlog_end, witness: self.witness, ledger: self.ledger.encode(now) }
     }
 
     /// Returns whether [`UpstreamHistory::saved_log`] has changed enough to be saved by itself.
-    pub fn update_saved(&mut self, now: Millis, position: u64, is_stopping: bool) -> bool {
+    pub fn poll_save(&mut self, checkpoint: &MirrorCheckpoint, ctx: &Ctx<'_>) -> bool {
         std::mem::take(&mut self.is_witness_unsaved)
-            | self.accounts.update_saved(now, position, is_stopping)
+            | self.ledger_at(checkpoint).poll_save(ctx.now.mono, ctx.draining)
     }
 
     /// The log that `checkpoint` has a position in.
@@ -174,9 +200,9 @@ impl UpstreamHistory {
         KnownLog {
             topic_created_at: entry.upstream_created_at,
             partition: entry.partition,
-            partition_created_at: None,
             end: entry.position,
             witness: Witness { message: last.or(self.witness.message), ..self.witness },
+            ..KnownLog::default()
         }
     }
 
@@ -198,29 +224,37 @@ impl UpstreamHistory {
             let identity = Some(message.identity());
             self.is_witness_unsaved |=
                 std::mem::replace(&mut self.witness.message, identity) != identity;
-            self.accounts.confirm_by_first_message();
         }
     }
 
-    /// Takes the `end` that has come with messages of the copied log, and the time of the last one.
-    pub fn handle_read(&mut self, end: u64, appended: Option<AppendTime>) {
-        self.accounts.confirm_by_read(end);
+    /// Takes the `end` in a reply that was tied to the copied log, and the time of the last message
+    /// that was read.
+    pub fn handle_read(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        end: u64,
+        appended: Option<AppendTime>,
+    ) {
+        self.ledger.record_position(checkpoint.position());
+        self.ledger.observe_poll(end, &self.node.observer(ctx.conns), ctx.now.mono);
         appended.into_iter().for_each(|time| self.witness.handle_append_time(time));
     }
 
     /// Ends any doubt about the copied log, because a reply has continued it.
-    pub fn handle_same_log(&mut self, checkpoint: &MirrorCheckpoint) {
+    pub fn handle_same_log(&mut self) {
         self.withheld_since = None;
-        // Every log continues from offset 0.
-        if checkpoint.position() > 0 || !self.accounts.known_end().has_shrunk() {
-            self.judge.clear();
-        }
+        self.judge.clear();
     }
 
     /// Returns the verdict on a poll of the log that is `known`.
     pub fn judge_poll(&mut self, ctx: &Ctx<'_>, known: &KnownLog, shown: ShownLog) -> Verdict {
         let by = self.node.observer(ctx.conns);
         let verdict = self.judge.observe(known, &Observation::Poll(shown), &by, ctx.now.mono);
+        if matches!(verdict.likely_ending(), Some(Ending::Rewritten(_))) {
+            // The lookups that confirm the verdict describe the next log.
+            self.ledger.observe_other_log(u64::MAX);
+        }
         let is_below_start = shown.first.is_some_and(|first| first.offset < self.witness.start);
         if verdict == Verdict::Continue && is_below_start {
             // This node has kept what the others have trimmed, so its message serves instead.
@@ -242,17 +276,14 @@ impl UpstreamHistory {
         let known = self.known_log(checkpoint);
         let by = self.node.observer(conns);
         let verdict = self.judge.observe(&known, &Observation::Poll(shown), &by, now);
-        let is_anchor = checkpoint.state_entry().last.is_some()
-            && shown.first.map(ShownMessage::identity) == known.witness.message;
+        let is_witness = shown.first.map(ShownMessage::identity) == known.witness.message;
+        self.ledger.record_position(checkpoint.position());
         match verdict.likely_ending() {
-            Some(_) if known.end == 0 => {
-                self.end_log_at_zero(shown.end);
-                self.adopt_witness(checkpoint, shown.first);
-            }
-            Some(Ending::Rewritten(_)) => self.accounts.handle_other_log(shown.end),
-            _ if verdict != Verdict::Continue => {}
-            _ if is_anchor => self.accounts.confirm_by_read(shown.end),
+            Some(Ending::Rewritten(_)) => self.ledger.observe_other_log(shown.end),
+            _ if verdict != Verdict::Continue || shown.first.is_none() => {}
+            _ if is_witness => self.ledger.observe_poll(shown.end, &by, now),
             _ if checkpoint.state_entry().last.is_none() => {
+                self.ledger.observe_first_message();
                 self.adopt_witness(checkpoint, shown.first)
             }
             _ => {}
@@ -265,17 +296,20 @@ impl UpstreamHistory {
         checkpoint: &MirrorCheckpoint,
         conns: &Conns,
         info: Option<&TopicInfo>,
-        now: Millis,
+        now: Now,
     ) {
         if self.topic.is_deleted() {
             return;
         }
         self.is_stop_outdated |= info.is_none();
-        let Some(info) = info else { return };
-        let was_older = self.topic.older_topic_since().is_some();
         let by = self.node.observer(conns);
+        let Some(info) = info else {
+            self.topic.judge(None, &by, now.mono);
+            return self.count_lookup(checkpoint, conns, None, now);
+        };
+        let was_older = self.topic.older_topic_since().is_some();
         let is_believed = if info.partition(checkpoint.state_entry().partition).is_some() {
-            !matches!(self.topic.judge(Some(info), &by, now), Verdict::Doubted(_))
+            !matches!(self.topic.judge(Some(info), &by, now.mono), Verdict::Doubted(_))
         } else {
             info.created_at >= self.topic.created_at() || !by.may_lag
         };
@@ -285,9 +319,23 @@ impl UpstreamHistory {
         }
     }
 
-    /// Takes the end offset from such a lookup of the copied topic. Returns whether it has risen.
-    pub fn handle_idle_end(&mut self, end: u64) -> bool {
-        self.accounts.confirm_by_lookup(end)
+    /// Shows a lookup to the ledger, unless the provisioner counts the log or `from` and `to` were
+    /// swapped.
+    pub fn count_lookup(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        conns: &Conns,
+        info: Option<&TopicInfo>,
+        now: Now,
+    ) {
+        let Some(entry) = checkpoint.entry_with_position() else { return };
+        if !info.is_some_and(|info| entry.is_reversed(info.created_at)) {
+            let before = self.balance().later_end;
+            self.ledger.record_position(entry.position);
+            self.ledger.observe_lookup(info, &self.node.observer(conns), now);
+            self.is_stop_outdated |= self.follows_changes()
+                && (self.ledger.has_losses() || self.balance().later_end < before);
+        }
     }
 
     pub fn handle_lookup_sent(&mut self, now: Millis) {
@@ -306,7 +354,7 @@ impl UpstreamHistory {
         let saved = checkpoint.state_entry().upstream_created_at;
         let other = info.map(|info| info.created_at).filter(|seen| *seen != saved);
         if other.is_some() {
-            self.accounts.close_replaced(checkpoint, ctx, &self.topic)?;
+            self.close_replaced(checkpoint, ctx)?;
         }
         let is_continued =
             checkpoint.entry_with_position().is_some() && self.new_copy_cause.is_none();
@@ -323,14 +371,16 @@ impl UpstreamHistory {
             return Break(FeedTransition::ResumeAgain);
         }
         let row = self.require_partition(info, checkpoint.state_entry().partition)?;
-        if other.is_none() && !self.accounts.known_end().has_log_ended() {
-            self.accounts.handle_row(&row, &self.node.observer(ctx.conns));
-            self.accounts.reopen(checkpoint, &self.topic);
-        }
-        let is_added_again =
-            checkpoint.deleted_backlog().is_some_and(|gap| gap.found_at < row.created_at);
-        if is_added_again && self.follows_changes() && is_continued {
-            // A comparison would not show this if nothing was copied.
+        let balance = self.balance();
+        if balance.ending.is_none() {
+            checkpoint.withdraw_deleted_backlog(&row);
+        } else if balance.ending == Some(LossCause::AddedAgain) && is_continued {
+            if checkpoint.position() == 0 && checkpoint.deleted_backlog().is_none() {
+                self.end_log_at_zero(checkpoint, ctx);
+                return Break(FeedTransition::ResumeAgain);
+            }
+            // No comparison shows this if nothing was copied, or retention has trimmed the new log.
+            self.close_replaced(checkpoint, ctx)?;
             let detail = "the upstream partition was removed and added again".to_owned();
             self.apply_loss_policy(checkpoint, detail)?;
             return Break(FeedTransition::ResumeAgain);
@@ -346,7 +396,10 @@ impl UpstreamHistory {
         info: Option<&TopicInfo>,
     ) -> Flow {
         let verdict = self.topic.judge(info, &self.node.observer(ctx.conns), ctx.now.mono);
-        let Some(info) = info else { return Continue(()) };
+        let Some(info) = info else {
+            self.count_lookup(checkpoint, ctx.conns, None, ctx.now);
+            return Continue(());
+        };
         let name = &self.node.topic;
         if checkpoint.entry_with_position().is_some_and(|it| it.is_reversed(info.created_at)) {
             return fail(reason::REVERSED, describe_reversed(name));
@@ -365,7 +418,7 @@ impl UpstreamHistory {
             };
         }
         self.topic.note_retention(info, ctx.now.wall);
-        self.accept_lookup(checkpoint, ctx.conns, info, ctx.now.mono);
+        self.accept_lookup(checkpoint, ctx.conns, info, ctx.now);
         Continue(())
     }
 
@@ -386,29 +439,22 @@ impl UpstreamHistory {
         checkpoint: &MirrorCheckpoint,
         conns: &Conns,
         info: &TopicInfo,
-        now: Millis,
+        now: Now,
     ) {
         let by = self.node.observer(conns);
-        self.topic.accept(info, &by, now);
-        let known = self.known_backlog(checkpoint);
+        self.topic.accept(info, &by, now.mono);
+        self.renames.remove(info.created_at);
+        // Only a poll may apply a policy to a log, because counts can trail.
+        let mut known = KnownLog { end: 0, ..self.known_log(checkpoint) };
+        if checkpoint.entry_with_position().is_none() {
+            known.topic_created_at = info.created_at;
+        }
         match info.created_at == known.topic_created_at && info.partition(known.partition).is_some()
         {
-            true => _ = self.judge.observe(&known, &Observation::Lookup(Some(info)), &by, now),
+            true => _ = self.judge.observe(&known, &Observation::Lookup(Some(info)), &by, now.mono),
             false => self.judge.clear(),
         }
-        let has_ended = self.accounts.handle_lookup(checkpoint, &self.witness, info, &by, now);
-        self.is_stop_outdated |= has_ended && self.follows_changes();
-    }
-
-    /// The log against which lookups are judged. Only a poll may end a log that has a position,
-    /// because counts can trail. At position 0 no poll can be too short, so the backlog counts.
-    fn known_backlog(&self, checkpoint: &MirrorCheckpoint) -> KnownLog {
-        let known = self.known_log(checkpoint);
-        match checkpoint.entry_with_position() {
-            Some(entry) if entry.position > 0 => KnownLog { end: 0, ..known },
-            Some(_) => KnownLog { end: self.accounts.known_end().highest(), ..known },
-            None => KnownLog { topic_created_at: self.topic.created_at(), ..known },
-        }
+        self.count_lookup(checkpoint, conns, Some(info), now);
     }
 
     /// Returns the partition of a lookup. The feed waits if it does not exist.
@@ -457,7 +503,7 @@ impl UpstreamHistory {
         self.withheld_since = None;
         if has_match {
             self.judge.clear();
-            self.accounts.reopen(checkpoint, &self.topic);
+            self.topic.row().inspect(|row| checkpoint.withdraw_deleted_backlog(row));
         }
     }
 
@@ -466,12 +512,23 @@ impl UpstreamHistory {
         self.withheld_since = None;
         self.judge.clear();
         self.topic.handle_outage();
-        self.accounts.handle_outage();
+        self.ledger.restart_grace_periods();
+        self.renames.awaited_since = None;
     }
 
     /// Whether upstream has shown another log than the one that `checkpoint` has a position in.
     pub fn has_other_log(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        self.accounts.known_end().has_log_ended() || self.is_replaced(checkpoint)
+        self.balance().has_other_log() || self.is_replaced(checkpoint)
+    }
+
+    /// Whether a lookup has shown another topic or partition in place of the copied one.
+    pub fn has_other_partition(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        self.balance().ending == Some(LossCause::AddedAgain) || self.is_replaced(checkpoint)
+    }
+
+    /// Whether the same topic has another log now, and the copied one has been closed.
+    pub fn is_closed_by_purge(&self) -> bool {
+        self.balance().is_closed && self.balance().has_other_log()
     }
 
     /// Whether a reply has shown messages or a topic that the copied log cannot have.
@@ -504,7 +561,7 @@ impl UpstreamHistory {
     /// Records that the feed reads upstream's present log.
     pub fn handle_copying(&mut self, checkpoint: &MirrorCheckpoint, ctx: &Ctx<'_>) {
         self.is_stop_outdated = false;
-        self.accounts.handle_copying(ctx.now.mono, self.topic.created_at());
+        self.renames.awaited_since = None;
         // An emptied log has no message that could be the witness, whoever has set the position.
         let position = checkpoint.position();
         if self.witness.start < position
@@ -515,49 +572,24 @@ impl UpstreamHistory {
         }
     }
 
-    /// Closes the accounts of the logs whose end no poll shows. `backlog_end` is given unless the
-    /// feed copies. Returns whether the reader must forget the end that it knows.
-    pub fn close_ended_accounts(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        ctx: &mut Ctx<'_>,
-        backlog_end: Option<u64>,
-        is_resuming: bool,
-    ) -> bool {
-        if backlog_end > Some(checkpoint.position()) && self.accounts.is_renamed(checkpoint) {
-            self.accounts.hand_over_backlog(checkpoint);
-            checkpoint.mark_changed(ctx);
-        }
-        let has_dropped_backlog = self.accounts.take_dropped_backlog();
-        // A lookup that is in flight may yet show the partition.
-        if let Some(end) = backlog_end.filter(|_| !ctx.draining && !is_resuming)
-            && self.is_deleted(ctx)
-        {
-            let end = if has_dropped_backlog { 0 } else { end };
-            self.accounts.close_absent(checkpoint, ctx, &self.topic, end);
-        }
-        if checkpoint.position() == 0 && self.accounts.known_end().has_shrunk() {
-            let known = self.known_backlog(checkpoint);
-            let verdict = self.judge.verdict(&known, &self.node.observer(ctx.conns), ctx.now.mono);
-            if verdict.likely_ending().is_some() {
-                self.end_log_at_zero(self.looked_up_end());
-            }
-        }
-        self.accounts.report_losses(checkpoint, ctx, &self.topic);
-        has_dropped_backlog
-    }
-
     /// Whether the feed needs a turn, to report a loss or to end a stop.
     pub fn may_have_ended(&self) -> bool {
-        self.is_stop_outdated
-            || self.accounts.has_unreported_losses()
-            || self.accounts.known_end().has_shrunk()
+        self.is_stop_outdated || self.ledger.has_losses() || self.balance().ending.is_some()
     }
 
-    /// Forgets the known end, because nothing up to it is left to be copied under this name.
-    pub fn drop_backlog(&mut self) {
-        self.accounts.drop_backlog();
+    /// Begins an empty log in place of a partition that both clusters have removed.
+    pub fn drop_backlog(&mut self, now: Millis) {
+        self.ledger.begin_reading(self.topic.created_at(), None, 0, now);
+        self.has_dropped_backlog = true;
         self.witness = Witness::default();
+    }
+
+    /// Lets the ledger count the present log as the copied one. It has no message below `start`.
+    /// Returns the loss of those messages, unless they were trimmed under another name.
+    pub fn begin_reading(&mut self, start: u64, now: Millis) -> Option<LogLoss> {
+        let created_at = self.topic.created_at();
+        let expired = self.ledger.begin_reading(created_at, self.topic.row(), start, now);
+        expired.filter(|_| self.renamed_here != Some(created_at))
     }
 
     pub fn is_stop_outdated(&self) -> bool {
@@ -571,8 +603,10 @@ impl UpstreamHistory {
     }
 
     /// Records that a resume has found the copied log, or has begun to copy another.
-    pub fn handle_resumed(&mut self) {
-        self.accounts.handle_resumed();
+    pub fn handle_resumed(&mut self, now: Millis) {
+        if self.balance().is_closed {
+            self.begin_reading(0, now);
+        }
     }
 
     /// Handles the verdict that the topic has another log now, or has lost messages that were
@@ -584,7 +618,7 @@ impl UpstreamHistory {
         detail: String,
     ) -> Flow<T> {
         if checkpoint.position() == 0 {
-            self.end_log_at_zero(self.looked_up_end());
+            self.end_log_at_zero(checkpoint, ctx);
             return Break(FeedTransition::ResumeAgain);
         }
         self.judge.clear();
@@ -600,18 +634,9 @@ impl UpstreamHistory {
                  lost messages that were copied, in a crash or a purge"
             ),
         };
-        self.accounts.close_purged(checkpoint, ctx, &self.topic);
+        self.close_log(checkpoint, ctx, LossCause::Rewritten, 0);
         self.apply_loss_policy(checkpoint, detail)?;
         Break(FeedTransition::ResumeAgain)
-    }
-
-    /// No policy applies to a log that ends while the position is 0, because the copy of the next
-    /// log begins at the same position.
-    fn end_log_at_zero(&mut self, next_end: u64) {
-        self.accounts.close_purged_at_zero(next_end);
-        self.judge.clear();
-        self.witness = Witness::default();
-        self.is_start_checked = false;
     }
 
     /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
@@ -646,6 +671,30 @@ impl UpstreamHistory {
         Break(FeedTransition::Fail { reason: reason::HISTORY_FORKED, detail, cause })
     }
 
+    /// If the policy `follow` is about to take a change for a purge that has happened while upstream
+    /// was out of sight, returns since when it was.
+    pub fn follows_unseen_change(&self, checkpoint: &MirrorCheckpoint) -> Option<UnixMicros> {
+        let is_purge = self.is_following_change() && !self.has_other_partition(checkpoint);
+        self.ledger.unseen_since().filter(|_| is_purge)
+    }
+
+    /// Stops the feed if upstream's `statistics` show that its server has restarted meanwhile. A
+    /// crash or a restore may then be the cause, and the copy may be the only one.
+    pub fn refuse_change_by_crash(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        statistics: Option<&Reply>,
+    ) -> Flow {
+        let started_at = statistics.and_then(|reply| started_by(reply, ctx.now.wall));
+        match self.follows_unseen_change(checkpoint).zip(started_at) {
+            Some((since, at)) if since <= at && !self.node.observer(ctx.conns).may_lag => {
+                self.refuse_change(checkpoint, "its server has restarted, so it may have crashed")
+            }
+            _ => Continue(()),
+        }
+    }
+
     pub fn new_copy_cause(&self) -> Option<NewCopyCause> {
         self.new_copy_cause
     }
@@ -672,12 +721,8 @@ impl UpstreamHistory {
     }
 
     /// Records that a new copy begins, and returns whether it refills the copy of the same log.
-    /// With `is_begun`, the feed has a position in the log already.
-    pub fn begin_new_copy(&mut self, checkpoint: &MirrorCheckpoint, is_begun: bool) -> bool {
+    pub fn begin_new_copy(&mut self, checkpoint: &MirrorCheckpoint) -> bool {
         let is_refill = self.needs_refill() && !self.is_replaced(checkpoint);
-        if !is_refill && !is_begun {
-            self.accounts.handle_new_copy();
-        }
         self.new_copy_cause = None;
         self.is_start_checked |= is_refill;
         self.withheld_since = None;

@@ -6,7 +6,6 @@
 //! share, which [`parts`] puts together: mainly the [`upstream`] side, the [`destination`] side and
 //! the [`checkpoint`].
 
-mod accounts;
 mod buffers;
 pub(crate) mod checkpoint;
 mod copy_state;
@@ -17,8 +16,6 @@ pub(crate) mod feed;
 mod health;
 pub(crate) mod history;
 pub(crate) mod idling;
-mod known_end;
-mod later_logs;
 mod leader;
 mod node;
 mod parts;

@@ -542,6 +542,7 @@ pub(crate) fn describe_failure(purpose: RequestPurpose, failure: &Failure) -> St
         RequestPurpose::Roster | RequestPurpose::UpstreamRoster | RequestPurpose::Primary => {
             "lookup of the nodes"
         }
+        RequestPurpose::Uptime => "request for statistics",
         _ => "poll",
     };
     let side = if is_upstream(purpose) { "upstream" } else { "at the destination" };
@@ -555,10 +556,17 @@ pub(crate) fn describe_offset(first: Option<u64>) -> String {
 
 pub(crate) fn is_upstream(purpose: RequestPurpose) -> bool {
     use RequestPurpose::{
-        CompareUpstream, Earliest, Identity, Locate, Poll, UpstreamRoster, UpstreamTopic,
+        CompareUpstream, Earliest, Identity, Locate, Poll, UpstreamRoster, UpstreamTopic, Uptime,
     };
     matches!(
         purpose,
-        UpstreamTopic | UpstreamRoster | Locate | CompareUpstream | Identity | Earliest | Poll
+        UpstreamTopic
+            | UpstreamRoster
+            | Locate
+            | CompareUpstream
+            | Identity
+            | Earliest
+            | Poll
+            | Uptime
     )
 }

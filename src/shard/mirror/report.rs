@@ -57,8 +57,9 @@ impl<'a> FeedReporter<'a> {
         let is_removed = history
             .followed_removal_at()
             .is_some_and(|at| history.topic().is_missing_for_grace(at));
-        if history.accounts().awaits_count_of_copies(checkpoint) && is_absent {
-            Some(history.accounts().known_end().highest())
+        let balance = history.balance();
+        if history.awaits_count_of_copies(checkpoint) && is_absent {
+            Some(balance.end)
         } else if (history.topic().is_deleted() || is_removed)
             && checkpoint.entry_with_position().is_none()
         {
@@ -75,7 +76,9 @@ impl<'a> FeedReporter<'a> {
             let is_short = (1..checkpoint.position()).contains(&end)
                 && !checkpoint.is_at_initial_offset(self.parts.config.plan.initial_offset);
             // The messages of a log that is too short may all be new.
-            (reader.knows_end() && !is_short && !history.is_contradicted()).then_some(end)
+            let is_known = reader.knows_end() && !is_short && !history.is_contradicted();
+            // What upstream has shown waits until it is copied or reported.
+            is_known.then_some(end.max(balance.end))
         }
     }
 

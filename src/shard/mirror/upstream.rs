@@ -41,6 +41,8 @@ pub(crate) struct Upstream {
     reader: Reader,
     /// The reader's cursor at the latest [`Upstream::confirm_end_if_read`].
     previous_cursor: u64,
+    /// When the reader had last confirmed its end at that call.
+    previous_confirmation: Option<Millis>,
     history: UpstreamHistory,
     pub throttle: Throttle,
     /// Whether a lookup on the current connection has shown the expected topic.
@@ -69,6 +71,7 @@ impl Upstream {
             proof_shared_at: None,
             reader,
             previous_cursor: 0,
+            previous_confirmation: None,
             history: UpstreamHistory::new(spec, conn),
             throttle,
             is_topic_verified: false,
@@ -155,16 +158,28 @@ impl Upstream {
         true
     }
 
-    /// Confirms the reported end if it came with records that continue the copied log.
-    pub fn confirm_end_if_read(&mut self, has_queued_records: bool) {
+    /// Shows the ledger the reported end, if it came with records that continue the copied log or
+    /// has been confirmed as the end of that log.
+    pub fn confirm_end_if_read(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        has_queued_records: bool,
+    ) {
         let cursor = self.reader.cursor();
-        if std::mem::replace(&mut self.previous_cursor, cursor) != cursor && has_queued_records {
-            self.history.handle_read(self.reader.end(), self.reader.append_time());
+        let confirmed_at = self.reader.end_confirmed_at();
+        let has_moved = std::mem::replace(&mut self.previous_cursor, cursor) != cursor;
+        let is_confirmed = std::mem::replace(&mut self.previous_confirmation, confirmed_at)
+            < confirmed_at
+            && self.reader.reported_end() == cursor;
+        if (has_moved && has_queued_records) || is_confirmed {
+            let appended = self.reader.append_time().filter(|_| has_queued_records);
+            self.history.handle_read(checkpoint, ctx, self.reader.end(), appended);
         }
     }
 
     /// Reports the backlogs of the logs whose end no poll shows, in whichever `stage` the feed is.
-    pub(super) fn close_ended_accounts(
+    pub(super) fn close_ended_logs(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
@@ -174,9 +189,7 @@ impl Upstream {
         if has_resumed && self.is_topic_verified && self.reader.not_ready_since().is_none() {
             self.history.handle_copying(checkpoint, ctx);
         }
-        let backlog_end = (!has_resumed).then(|| self.highest_known_end());
-        let is_resuming = stage == FeedStage::Resuming;
-        if self.history.close_ended_accounts(checkpoint, ctx, backlog_end, is_resuming) {
+        if self.history.close_ended_logs(checkpoint, ctx, stage, self.reader.reported_end()) {
             self.reader.forget_end_above(checkpoint.position());
         }
     }
@@ -189,7 +202,7 @@ impl Upstream {
 
     /// The highest end offset that the copied log is known to have had.
     pub fn highest_known_end(&self) -> u64 {
-        self.reader.reported_end().max(self.history.accounts().known_end().highest())
+        self.reader.reported_end().max(self.history.balance().end)
     }
 
     /// Whether the source has `max_bytes_per_second`.

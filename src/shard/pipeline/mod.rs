@@ -529,7 +529,9 @@ impl Pipeline {
         out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: id }));
         self.pending_removals.report_feed_dropped(id, out);
         let Some(ScheduledFeed { feed, source, .. }) = self.feeds.remove(id) else { return };
-        self.sources.entry(source).and_modify(|source| source.keep_removed_feed_entries(id, feed));
+        self.sources
+            .entry(source)
+            .and_modify(|source| source.keep_removed_feed_entries(now, id, feed));
     }
 
     /// The state that the feeds of this mirror share, which is created at the first call.
@@ -631,11 +633,20 @@ impl Pipeline {
         let Pipeline {
             idle_topic_watches: watches, feeds, conns, budget, ready_feeds: ready, ..
         } = self;
-        let now = now.mono;
+        let Now { mono: now, wall } = now;
         let draining = self.draining;
         action(
             watches,
-            &mut IdleMonitorCtx { now, feeds, conns, budget, ready_feeds: ready, out, draining },
+            &mut IdleMonitorCtx {
+                now,
+                wall,
+                feeds,
+                conns,
+                budget,
+                ready_feeds: ready,
+                out,
+                draining,
+            },
         )
     }
 

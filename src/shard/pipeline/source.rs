@@ -133,10 +133,11 @@ impl ShardSource {
         mirrors.extend(self.mirror_entries_without_feed.values().cloned());
         routed.extend_from_slice(&self.routed_entries_without_feed);
         let running = self.feeds.iter().filter_map(|id| feeds.mirror(*id));
-        let running = running
-            .filter_map(|feed| Some((feed.entry()?, feed.balanced_acks(), feed.saved_log())));
+        let running = running.filter_map(|feed| {
+            Some((feed.entry()?, feed.balanced_acks(), feed.saved_log(now.wall)))
+        });
         let removed = self.acks_without_feed.iter().filter_map(|(key, (acks, log))| {
-            Some((self.mirror_entries_without_feed.get(key)?, acks, *log))
+            Some((self.mirror_entries_without_feed.get(key)?, acks, log.clone()))
         });
         routed.extend(SavedAcks::encode(running.chain(removed)));
         let empty = StateFile::empty(key.clone(), shard, generation, now.wall.0);
@@ -146,12 +147,12 @@ impl ShardSource {
     }
 
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.
-    pub fn keep_removed_feed_entries(&mut self, id: FeedId, mut feed: AnyFeed) {
+    pub fn keep_removed_feed_entries(&mut self, now: Now, id: FeedId, mut feed: AnyFeed) {
         self.feeds.retain(|other| *other != id);
         let mut entries = Vec::new();
         feed.append_state_entry(&mut entries, &mut self.routed_entries_without_feed);
         if let (AnyFeed::Mirror(feed), [entry]) = (&feed, &entries[..]) {
-            let kept = (feed.balanced_acks().clone(), feed.saved_log());
+            let kept = (feed.balanced_acks().clone(), feed.saved_log(now.wall));
             self.acks_without_feed.insert(partition_key(entry), kept);
         }
         self.keep_entries_without_feed(entries);

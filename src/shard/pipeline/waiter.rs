@@ -37,6 +37,8 @@ pub(crate) enum RequestPurpose {
     Tail,
     /// To find the upstream offset at which a new mirror begins.
     Locate,
+    /// To learn for how long upstream's server has been running.
+    Uptime,
     /// To read the last messages of the destination, which a resume compares with upstream's.
     CompareDownstream,
     /// To read the upstream messages for that comparison.

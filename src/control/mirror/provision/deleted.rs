@@ -279,7 +279,7 @@ impl DeletedTopics {
     }
 
     fn revive(&mut self, topic: &mut ProvisionedTopic, rounds: &mut ProvisionRounds) {
-        topic.positioned.iter().for_each(|partition| topic.account.hand_over(*partition));
+        topic.positioned.iter().for_each(|partition| topic.uncopied.hand_over(*partition));
         self.stages.remove(&topic.name);
         rounds.records.set_retired(&topic.name.upstream, None);
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(false));

@@ -1,4 +1,4 @@
-//! Keeps the [accounts](super::account) of a source's topics current, and reports their losses.
+//! Keeps the [ledgers](super::uncopied) of a source's topics current, and reports their losses.
 //!
 //! Rounds supply the lookups. While a pause or the destination holds the rounds up, a *sweep*
 //! repeats the upstream lookup of each topic that has an uncopied log.
@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::account::{Account, BacklogStart, EndedBacklog, LossCause};
 use super::topic::{ProvisionStep, ProvisionedTopic};
+use super::uncopied::{EndedBacklog, UncopiedLogs};
 use super::{Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::TopicInfo;
+use crate::ingest::iggy::ledger::{Ledger, LossCause};
 use crate::ingest::iggy::log_identity::Observer;
 use crate::statefile::FeedState;
 use crate::status::losses::Loss;
@@ -60,7 +61,7 @@ impl Endings {
     /// of more messages than the feed has `seen`, because the feed began after that purge.
     pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
-            let is_purged = loss.backlog.cause == LossCause::Purged;
+            let is_purged = loss.backlog.first.cause.is_purge();
             let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
             if loss.unreported.remove(&partition) && !(is_purged && is_unseen) {
                 loss.backlog.counts.remove(&partition);
@@ -72,60 +73,70 @@ impl Endings {
 impl Provisioner {
     /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
     /// be older than an earlier one, which would look like a purge.
-    pub(super) fn update_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
-        if self.deleted.contains(name) || !self.is_conclusive(now, name, info) {
+    pub(super) fn count_lookup(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        // Discovery decides when its topics count as deleted.
+        if self.deleted.contains(name) || (info.is_none() && topic.is_discovered) {
             return;
         }
-        self.close_account(now, name, info);
-        let Some((topic, info)) = self.topics.get_mut(name).zip(info) else { return };
         let deleted_created_at = self.deleted.predecessor(name);
-        let from = match deleted_created_at {
-            Some(created_at) if created_at == info.created_at => BacklogStart::End,
-            Some(_) => BacklogStart::FirstMessage,
-            None => BacklogStart::Configured,
-        };
-        if deleted_created_at.is_none() {
-            topic.positioned.iter().for_each(|partition| topic.account.hand_over(*partition));
+        let has_feed = |id: u32| deleted_created_at.is_none() && topic.positioned.contains(&id);
+        let uncopied = &mut topic.uncopied;
+        if let Some(info) = info {
+            uncopied.topic_created_at = info.created_at;
+            for row in info.partitions.iter().filter(|row| !has_feed(row.id)) {
+                // A feed has counted the log of a retired topic that is back.
+                let start =
+                    deleted_created_at.map(|it| if it == info.created_at { row.end() } else { 0 });
+                let new = || Ledger::unread(row.id, info.created_at, start, 0);
+                uncopied.ledgers.entry(row.id).or_insert_with(new);
+            }
         }
-        let rows = info.partitions.iter();
-        let rows =
-            rows.filter(|row| deleted_created_at.is_some() || !topic.positioned.contains(&row.id));
-        topic.account.update(info.created_at, rows, from);
-    }
-
-    /// Whether the endings that a lookup shows can be believed.
-    fn is_conclusive(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) -> bool {
-        let Some(topic) = self.topics.get_mut(name) else { return false };
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
-        // Discovery decides when its topics count as deleted.
-        (info.is_some() || !topic.is_discovered) && topic.account.believes(info, &by, now.mono)
+        uncopied.ledgers.values_mut().for_each(|ledger| ledger.observe_lookup(info, &by, now));
+        self.collect_endings(now, name, info.is_some());
+        if let Some(topic) = self.topics.get_mut(name).filter(|_| deleted_created_at.is_none()) {
+            // A ledger stays while its lookups are in doubt.
+            let is_open =
+                |id: &u32, it: &mut Ledger| !topic.positioned.contains(id) || it.is_in_doubt();
+            topic.uncopied.ledgers.retain(is_open);
+        }
     }
 
-    /// Closes the account of each log that `info` no longer shows.
-    pub(super) fn close_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+    /// Closes the logs of a topic that discovery counts as deleted.
+    pub(super) fn close_deleted_logs(&mut self, now: Now, name: &TopicPlan) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        topic.uncopied.ledgers.values_mut().for_each(|ledger| ledger.close_later_logs(now.mono));
+        self.collect_endings(now, name, false);
+    }
+
+    /// Takes the losses of the topic's ledgers. A topic that `exists` may still get feeds.
+    fn collect_endings(&mut self, now: Now, name: &TopicPlan, exists: bool) {
         let Some(topic) = self.topics.get_mut(name) else { return };
         // A cutover reports what it leaves behind, and a skipped copy is not to be copied.
         if topic.is_held || self.is_cut_over || self.rounds.is_skipped(name) {
-            topic.account = Account::default();
+            topic.uncopied = UncopiedLogs::default();
         }
         // In a group, etcd has a feed's position before the feed sends anything.
-        let awaits_feeds = info.is_some() && self.rounds.sharing.is_none();
+        let awaits_feeds = exists && self.rounds.sharing.is_none();
         let has_own_feeds = self.deleted.predecessor(name).is_none();
-        for mut backlog in topic.account.close(info) {
+        for mut backlog in topic.uncopied.take_endings() {
+            let cause = backlog.first.cause;
             // Only a purge can have put a feed into another log without its noticing.
-            if has_own_feeds && backlog.cause != LossCause::Purged {
+            if has_own_feeds && !cause.is_purge() {
                 backlog.counts.retain(|partition, _| !topic.positioned.contains(partition));
             }
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
+            let is_replaced = matches!(cause, LossCause::Replaced | LossCause::Displaced);
             self.endings.pending.push(PendingLoss {
                 name: name.clone(),
                 found_at: now,
                 unreported: unreported.copied().collect(),
-                awaits_listing: backlog.cause == LossCause::Replaced && self.discovery.is_some(),
+                awaits_listing: is_replaced && self.discovery.is_some(),
                 backlog,
             });
         }
-        self.rounds.records.save_account(topic, false);
+        self.rounds.records.save_backlogs(topic, false);
     }
 
     /// Takes a position that some member of the group has saved in etcd.
@@ -133,10 +144,10 @@ impl Provisioner {
         let Some(topic) = self.topics.get_mut(name) else { return };
         let is_first = topic.positioned.insert(entry.partition);
         let is_dormant = self.deleted.has_dormant_feeds(name);
-        if !is_dormant && topic.account.exceeds(entry.partition, entry.position) {
+        if !is_dormant && topic.uncopied.exceeds(entry.partition, entry.position) {
             topic.request_own_lookup(topic.round_at);
-        } else if is_first || entry.upstream_created_at == topic.account.topic_created_at() {
-            topic.account.hand_over(entry.partition);
+        } else if is_first || entry.upstream_created_at == topic.uncopied.topic_created_at {
+            topic.uncopied.hand_over(entry.partition);
         }
         topic.bearers.insert(entry.upstream_created_at);
         topic.bearers.set_position(entry.upstream_created_at, entry.partition, entry.position);
@@ -146,9 +157,8 @@ impl Provisioner {
     /// Returns the losses that have become certain in logs whose copy had not begun.
     pub(crate) fn take_losses(&mut self, now: Now) -> Vec<Loss> {
         self.endings.pending.retain(|PendingLoss { name, backlog, .. }| {
-            let is_renamed =
-                |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.topic_created_at);
-            !(backlog.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed))
+            let is_renamed = |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.first.topic);
+            !(backlog.first.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed))
         });
         let is_due = |loss: &mut PendingLoss| {
             let is_reported =
@@ -169,8 +179,7 @@ impl Provisioner {
             let former = backlog.ends.get(partition).and_then(|end| {
                 let others = self.topics.values().filter(|topic| topic.name != name);
                 let backlogs = others.filter_map(|topic| {
-                    let known =
-                        topic.bearers.backlog_at_rename(backlog.topic_created_at, *partition);
+                    let known = topic.bearers.backlog_at_rename(backlog.first.topic, *partition);
                     Some((&topic.name, known.filter(|it| it.start <= *end)?, *end))
                 });
                 backlogs.max_by_key(|(_, known, _)| known.start)
@@ -221,7 +230,7 @@ impl Provisioner {
 
     fn needs_sweep(&self, now: Millis, topic: &ProvisionedTopic) -> bool {
         let listed_count = self.listed(&topic.name).map_or(0, |it| it.partitions as usize);
-        let has_uncopied_log = !topic.account.is_empty()
+        let has_uncopied_log = !topic.uncopied.is_empty()
             || (self.lists_now() && topic.positioned.len() < listed_count)
             || self.deleted.predecessor(&topic.name).is_some();
         let is_copied = !topic.is_held

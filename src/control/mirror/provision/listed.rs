@@ -137,7 +137,7 @@ impl Provisioner {
         }
         for (name, is_deleted) in changed {
             if is_deleted {
-                self.close_account(now, &name, None);
+                self.close_deleted_logs(now, &name);
             }
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             if is_deleted {
@@ -216,7 +216,7 @@ impl Provisioner {
         if self.deleted.has_dormant_feeds(&topic.name) {
             return;
         }
-        if topic.account.exceeds(feed.partition, seen) {
+        if topic.uncopied.exceeds(feed.partition, seen) {
             // The log may have been purged. A lookup must show that before the log has grown again.
             if has_position {
                 topic.request_own_lookup(now.mono);
@@ -224,9 +224,9 @@ impl Provisioner {
                 topic.request_own_lookup(topic.round_at + SWEEP_INTERVAL);
             }
         } else if has_position {
-            topic.account.hand_over(feed.partition);
+            topic.uncopied.hand_over(feed.partition);
         } else {
-            topic.account.record_shown_end(feed.partition, feed.upstream_end);
+            topic.uncopied.record_shown_end(feed.partition, feed.upstream_end);
         }
     }
 
@@ -234,7 +234,7 @@ impl Provisioner {
     pub(crate) fn handle_shown_end(&mut self, topic: usize, partition: u32, end: u64) {
         self.topic(topic)
             .into_iter()
-            .for_each(|(topic, _)| topic.account.record_shown_end(partition, end));
+            .for_each(|(topic, _)| topic.uncopied.record_shown_end(partition, end));
     }
 
     /// Records that a shard has dropped a feed.

@@ -14,7 +14,6 @@
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
-mod account;
 mod checks;
 pub(crate) mod deleted;
 mod departures;
@@ -40,13 +39,13 @@ pub(in crate::control) mod task;
 mod tests;
 mod topic;
 mod typos;
+mod uncopied;
 mod watched;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use self::account::Account;
 use self::deleted::DeletedTopics;
 use self::endings::Endings;
 use self::in_flight::{TopicRequest, TopicRequests};
@@ -58,6 +57,7 @@ pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::{next_request, plan as sample_plan};
 use self::topic::{ProvisionStep, ProvisionedTopic};
+use self::uncopied::UncopiedLogs;
 use self::watched::{WatchedReplies, has_same_counts};
 use super::discovery::{Destinations, Discovery};
 use crate::batch::{FeedId, TopicName};
@@ -68,6 +68,7 @@ use crate::control::placement::discovered_number;
 use crate::iggy_client::event::CallError;
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::iggy::evidence::Evidence;
+use crate::ingest::iggy::ledger::Ledger;
 use crate::sabotage::Sabotage;
 use crate::shard::event::FeedSpec;
 use crate::shard::mirror::event::MirrorEvent;
@@ -118,7 +119,7 @@ impl Provisioner {
         control: &ControlState,
         seed: u64,
     ) -> Provisioner {
-        let records = ControlRecords::new(control, saved, plan.initial_offset, plan.start_time);
+        let records = ControlRecords::new(control, saved, &plan, now.wall);
         let mut provisioner = Provisioner {
             plan: MirrorPlan { topics: Vec::new(), ..MirrorPlan::clone(&plan) },
             names: Vec::new(),
@@ -189,8 +190,8 @@ impl Provisioner {
             topic.is_discovered = discovered;
             if let Some(start) = records.start_of(&topic.name) {
                 topic.recall(start);
-                topic.account = Account::restored(records.state(), &topic.name, start);
-                topic.bearers.insert(topic.account.topic_created_at());
+                topic.uncopied = UncopiedLogs::restored(records.state(), &topic.name, start);
+                topic.bearers.insert(topic.uncopied.topic_created_at);
             }
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
         }
@@ -728,7 +729,7 @@ impl Provisioner {
             topic.step = ProvisionStep::AskOptions;
         } else if topic.step == ProvisionStep::FindUpstream {
             topic.needs_own_lookup = false;
-            topic.account.expect_shown_ends();
+            topic.uncopied.ledgers.values_mut().for_each(Ledger::handle_lookup_sent);
         }
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.
@@ -777,7 +778,7 @@ impl Provisioner {
         }
         if let Some(info) = lookup.filter(|_| is_upstream) {
             self.compare_lookup(now, key, info);
-            self.update_account(now, key, info);
+            self.count_lookup(now, key, info);
             if let Some(info) = info {
                 self.prove_rename(info.created_at, Some(info));
             }
@@ -786,10 +787,12 @@ impl Provisioner {
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
         self.rounds.records.handle_topic(topic);
         if let Some(start) = self.rounds.records.start_of(key) {
-            topic.account.set_starts(start);
+            for (partition, ledger) in &mut topic.uncopied.ledgers {
+                start.offsets.get(partition).inspect(|offset| ledger.fix_start(**offset));
+            }
             let is_held_up =
                 self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
-            self.rounds.records.save_account(topic, is_held_up);
+            self.rounds.records.save_backlogs(topic, is_held_up);
         }
         if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
             // The loss in a failover counts from this lookup.

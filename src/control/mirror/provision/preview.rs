@@ -29,7 +29,7 @@ pub(crate) struct Preview {
 impl Preview {
     pub fn new(plan: &MirrorPlan, saved: &[FeedState], control: &ControlState) -> Preview {
         Preview {
-            records: ControlRecords::new(control, saved, plan.initial_offset, plan.start_time),
+            records: ControlRecords::new(control, saved, plan, UnixMicros(u64::MAX)),
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
             start_time: plan.start_time.map(micros),
         }

@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use super::start_time::micros;
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use crate::batch::TopicName;
-use crate::config::{InitialOffset, TopicPlan};
+use crate::config::{InitialOffset, MirrorPlan, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
 use crate::statefile::FeedState;
-use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
+use crate::statefile::control::{ControlState, FactKind, Stop, StopCause, TopicPair, TopicStart};
 use crate::statefile::departures::{Departures, SeenTopics};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::statefile::witness::{AppendTime, Witness};
@@ -36,6 +36,7 @@ pub(crate) struct ControlRecords {
     /// Upstream has shown one of them. The source then restores a former upstream, which must get
     /// everything, so `initial_offset` does not apply.
     is_recovery: bool,
+    started_at: UnixMicros,
 }
 
 /// The append times before a topic's starts are read for at most this long after they were fixed.
@@ -61,9 +62,11 @@ impl ControlRecords {
     pub(super) fn new(
         file: &ControlState,
         entries: &[FeedState],
-        initial: InitialOffset,
-        start_time: Option<Timestamp>,
+        plan: &MirrorPlan,
+        started_at: UnixMicros,
     ) -> ControlRecords {
+        let initial = plan.initial_offset;
+        let start_time = plan.start_time;
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial, start_time);
         let starts = state.starts.values_mut();
@@ -82,6 +85,7 @@ impl ControlRecords {
             is_outdated: false,
             destinations: destinations.map(|(created_at, name)| (name, created_at)).collect(),
             is_recovery: entries.iter().any(was_destination),
+            started_at,
             state,
             initial,
             start_time,
@@ -239,6 +243,7 @@ impl ControlRecords {
             let offset = match self.initial {
                 // It was not there at the first lookup, so all its messages came after the start.
                 _ if row.id >= first_count && known.is_some() => 0,
+                _ if row.id >= first_count && !is_recopied(row.id) && self.is_new(topic, row) => 0,
                 _ if row.id >= first_count || is_recopied(row.id) => earliest,
                 InitialOffset::Earliest => earliest,
                 InitialOffset::Latest => row.end(),
@@ -250,6 +255,16 @@ impl ControlRecords {
         if !offsets.is_empty() || is_first_sight {
             self.fix_starts(topic, &offsets, now);
         }
+    }
+
+    /// Whether a partition is younger than the mirror, which then owes it from offset 0. That does
+    /// not hold for one that it has copied before, or that a recovery finds at its start.
+    fn is_new(&self, topic: &ProvisionedTopic, row: &PartitionInfo) -> bool {
+        let since = topic.missing_at.filter(|_| topic.added.is_empty());
+        let since = since.max(self.is_recovery.then_some(self.started_at));
+        !topic.was_copied_before_rename
+            && self.state.fact(&FactKind::Forgotten.of(&topic.name.upstream)).is_none()
+            && since.map_or(!topic.added.is_empty(), |since| row.created_at >= since.0)
     }
 
     /// The leftover in the topic's latest lookup, as long as it decides where some copy starts. A
@@ -353,12 +368,12 @@ impl ControlRecords {
     }
 
     /// Saves the backlog of a topic whose copy `is_held_up`, and keeps a saved one current.
-    pub(super) fn save_account(&mut self, topic: &ProvisionedTopic, is_held_up: bool) {
-        let created_at = topic.account.topic_created_at();
+    pub(super) fn save_backlogs(&mut self, topic: &ProvisionedTopic, is_held_up: bool) {
+        let created_at = topic.uncopied.topic_created_at;
         let upstream = &topic.name.upstream;
         if is_held_up || self.state.known_ends(upstream, created_at).is_some() {
             self.is_outdated |=
-                self.state.set_known_ends(upstream, created_at, topic.account.ends_to_save());
+                self.state.set_known_ends(upstream, created_at, topic.uncopied.ends_to_save());
         }
     }
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use super::account::Account;
 use super::checks::TopicChecks;
 use super::loop_guard::LoopGuardStep;
 use super::renames::NameBearers;
 use super::start_time::StartQuery;
+use super::uncopied::UncopiedLogs;
 use super::{NewFeed, Output, Side, options};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
@@ -53,7 +53,7 @@ pub(super) struct ProvisionedTopic {
     pub bearers: NameBearers,
     /// Whether the source has copied the upstream topic under another name.
     pub was_copied_before_rename: bool,
-    pub account: Account,
+    pub uncopied: UncopiedLogs,
     /// The partitions in which a feed has a position, on whichever member.
     pub positioned: BTreeSet<u32>,
     /// Whether the next round must not reuse the watcher's lookup, which cannot show a purge.
@@ -197,7 +197,7 @@ impl ProvisionedTopic {
             upstream: None,
             bearers: NameBearers::default(),
             was_copied_before_rename: false,
-            account: Account::default(),
+            uncopied: UncopiedLogs::default(),
             positioned: BTreeSet::new(),
             needs_own_lookup: false,
             supplied: BTreeMap::new(),

@@ -40,6 +40,14 @@ pub(crate) enum Probe {
 }
 
 impl Verdict {
+    /// The ending, whether or not it is in doubt.
+    pub fn ending(self) -> Option<Ending> {
+        match self {
+            Verdict::Continue => None,
+            Verdict::Doubted(Doubt { ending, .. }) | Verdict::Ended(ending) => Some(ending),
+        }
+    }
+
     /// The ending, if it is proven or likely.
     pub fn likely_ending(self) -> Option<Ending> {
         match self {
@@ -81,7 +89,7 @@ struct Finding {
 
 /// The doubt about one log. Its owner clears it when the log is read again, and after an outage,
 /// because time without a reply must not count.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Judge {
     finding: Option<Finding>,
     confirmation: Confirmation,

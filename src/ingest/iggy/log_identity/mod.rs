@@ -123,14 +123,16 @@ impl KnownLog {
         let gone = message.filter(|it| skipped.contains(&it.offset) && !shown.may_have_expired);
         let gone = gone.map(|known| Contradiction::MessageGone(known.offset));
         let Some(ShownMessage { offset, hash, appended_at }) = shown.first else { return gone };
-        if let Some(known) = message.filter(|known| known.offset == offset) {
-            let differs = known.hash != hash && !Sabotage::ForkNotNoticed.is_on();
-            return differs.then_some(Contradiction::OtherMessage(offset));
-        }
+        let known = message.filter(|known| known.offset == offset);
+        // Producers may repeat their messages, so an equal one does not prove the log.
         let is_newer = appended.is_some_and(|it| offset <= it.offset && appended_at > it.micros);
-        if is_newer && !Sabotage::AppendTimeIgnored.is_on() {
+        if known.is_some() && Sabotage::ForkNotNoticed.is_on() {
+            None
+        } else if known.is_some_and(|known| known.hash != hash) {
+            Some(Contradiction::OtherMessage(offset))
+        } else if is_newer && !Sabotage::AppendTimeIgnored.is_on() {
             Some(Contradiction::NewerMessage(offset))
-        } else if offset < start && !Sabotage::StartFallIgnored.is_on() {
+        } else if known.is_none() && offset < start && !Sabotage::StartFallIgnored.is_on() {
             Some(Contradiction::StartFell(offset))
         } else {
             gone
@@ -172,7 +174,7 @@ impl Ending {
                 format!("offset {at} holds another message than the one read there")
             }
             Ending::Rewritten(NewerMessage(at)) => {
-                format!("the message at offset {at} is newer than later ones that were read")
+                format!("the message at offset {at} is newer than those that were read")
             }
             Ending::Rewritten(StartFell(at)) => {
                 format!("offset {at} holds a message, but the log began at {}", known.witness.start)

@@ -4,14 +4,17 @@ use super::{AnswerEffect, UpstreamRequest, UpstreamSession};
 use crate::config::OnMissingUpstream;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::ingest::iggy::holes::is_first_after_crash;
+use crate::ingest::iggy::ledger::{LossCause, POSSIBLE_GAP};
 use crate::ingest::iggy_routed::advice::{problem_in, refusal, report};
 use crate::ingest::iggy_routed::follow::{Follow, FollowProgress};
 use crate::ingest::iggy_routed::io::LinkAnswer;
+use crate::ingest::iggy_routed::ledgers::report_losses;
 use crate::ingest::iggy_routed::partition::PartitionReader;
 use crate::ingest::iggy_routed::policy::apply_on_history_changed;
-use crate::ingest::iggy_routed::position::{MirrorPosition, TopicPosition};
+use crate::ingest::iggy_routed::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use crate::ingest::iggy_routed::topic::UpstreamTopic;
-use crate::ingest::io::SourceCtx;
+use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::reason;
 use crate::time::Millis;
@@ -116,9 +119,12 @@ impl UpstreamSession {
         ));
         saved.created_at = Some(created_at);
         saved.partitions = found;
+        let topic = &mut self.topics[index];
+        saved.add_partitions(&topic.rows, PartitionCursor::default());
+        topic.ledgers.begin_next(saved, None);
         self.has_followed = true;
-        self.topics[index].partitions.clear();
-        self.topics[index].lookup_at = cx.now.mono;
+        topic.partitions.clear();
+        topic.lookup_at = cx.now.mono;
         AnswerEffect::Moved
     }
 
@@ -161,54 +167,103 @@ impl UpstreamSession {
             saved.start(&self.plan, info);
             effect = AnswerEffect::Started(place);
         }
+        self.topics[index].ledgers.observe_lookup(cx, (&name, saved), info, &by);
         let Some(info) = info.filter(|_| absence.is_none()) else {
             self.topics[index].partitions.clear();
             return Ok(effect);
         };
-        if saved.created_at != Some(info.created_at) {
-            if let Some(known) = saved.created_at {
-                let detail = self.describe_other(index, info.created_at, known);
-                let problem = problem_in(&name, None, reason::HISTORY_CHANGED, detail);
-                let unread = saved.partitions.values().map(|cursor| cursor.backlog()).sum();
-                apply_on_history_changed(&self.plan, cx, problem, unread)?;
-                saved.partitions.clear();
-                self.topics[index].partitions.clear();
-            }
-            saved.created_at = Some(info.created_at);
-            effect = AnswerEffect::Moved;
+        let has_moved = self.adopt_logs(cx, saved, index, info)?;
+        let by = self.nodes.observer(&self.plan, index);
+        if has_moved {
+            self.topics[index].ledgers.observe_lookup(cx, (&name, saved), Some(info), &by);
         }
-        self.adopt_partitions(cx, saved, index, info)?;
-        let has_new_witness =
-            saved.note_emptied_logs(info, &self.nodes.observer(&self.plan, index));
-        Ok(if has_new_witness && matches!(effect, AnswerEffect::None) {
-            AnswerEffect::Moved
-        } else {
-            effect
+        let has_new_witness = saved.note_emptied_logs(info, &by);
+        self.adopt_partitions(cx, index, info)?;
+        self.count_emptied_logs(cx, saved, index, info);
+        Ok(match effect {
+            AnswerEffect::None if has_moved || has_new_witness => AnswerEffect::Moved,
+            effect => effect,
         })
     }
 
-    /// Gives each partition of a lookup a reader, and drops the readers of removed partitions.
-    fn adopt_partitions(
+    /// Gives a cursor to each log that is new, after the policy for the one that it replaces.
+    /// Returns whether the position has changed.
+    fn adopt_logs(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        index: usize,
+        info: &TopicInfo,
+    ) -> Result<bool, SourceError> {
+        let known = saved.created_at;
+        let mut has_moved = known != Some(info.created_at);
+        if let Some(known) = known.filter(|_| has_moved) {
+            let detail = self.describe_other(index, info.created_at, known);
+            let name = &self.plan.topics[index].upstream;
+            let topic = &mut self.topics[index];
+            let unread = topic.ledgers.close(cx, (name, saved), None, LossCause::Replaced);
+            let problem = problem_in(name, None, reason::HISTORY_CHANGED, detail);
+            apply_on_history_changed(&self.plan, cx, problem, unread)?;
+            topic.ledgers.begin_next(saved, None);
+            topic.partitions.clear();
+            saved.partitions.clear();
+        }
+        saved.created_at = Some(info.created_at);
+        // A log that is younger than the mirror is owed from its first offset.
+        let is_younger = known.is_some_and(|known| known <= info.created_at);
+        let basis = if is_younger { Basis::Reached } else { Basis::Earliest };
+        has_moved |= saved.add_partitions(&info.partitions, PartitionCursor::new(0, basis));
+        for row in &info.partitions {
+            let ledger = self.topics[index].ledgers.get(saved, row.id);
+            if ledger.is_some_and(|it| it.balance().ending == Some(LossCause::AddedAgain)) {
+                let detail = self.about(index, row.id, "it was removed and added again");
+                self.end_log(cx, saved, (index, row.id), LossCause::AddedAgain, detail)?;
+                has_moved = true;
+            }
+        }
+        Ok(has_moved)
+    }
+
+    /// Reports the messages that neither a poll nor the lookup after it has found.
+    fn count_emptied_logs(
         &mut self,
         cx: &mut SourceCtx<'_>,
         saved: &TopicPosition,
         index: usize,
         info: &TopicInfo,
+    ) {
+        let name = &self.plan.topics[index].upstream;
+        let UpstreamTopic { partitions, ledgers, has_retention, .. } = &mut self.topics[index];
+        for (row, reader) in info.partitions.iter().zip(partitions) {
+            let Some(end) = reader.vanished_end.filter(|end| *end == row.start()) else { continue };
+            let Some(ledger) = ledgers.get(saved, row.id) else { continue };
+            if is_first_after_crash(end) {
+                ledger.observe_hole(saved.cursor(row.id).next..end, cx.now.mono);
+                report_losses(cx, name, ledger);
+            } else if let count @ 1.. = ledger.observe_start(end) {
+                let id = row.id;
+                let text = format!("{name} partition {id}: the log has no message below {end}");
+                let code = if *has_retention { reason::OFFSET_EXPIRED.code } else { POSSIBLE_GAP };
+                report(cx, (code, count), text);
+                cx.request(Action::Save);
+            }
+        }
+    }
+
+    /// Gives each partition of a lookup a reader, and drops the readers of removed partitions.
+    fn adopt_partitions(
+        &mut self,
+        cx: &SourceCtx<'_>,
+        index: usize,
+        info: &TopicInfo,
     ) -> Result<(), SourceError> {
-        let name = self.name(index).clone();
         let count = info.partitions.len();
         let by = self.nodes.observer(&self.plan, index);
         let topic = &mut self.topics[index];
         let is_removal_believed = topic.show_lookup_to_readers(info, &by, cx.now.mono);
-        if count < topic.partitions.len() {
-            if !is_removal_believed {
-                // This node may not have learned of the latest partitions yet.
-                return Ok(());
-            }
-            let unread =
-                saved.partitions.range(count as u32..).map(|(_, it)| it.backlog()).sum::<u64>();
-            let text = format!("{name} has {count} partitions left; unread messages are lost");
-            report(cx, ("partition_removed", unread.max(1)), text);
+        if count < topic.partitions.len() && !is_removal_believed {
+            // This node may not have learned of the latest partitions yet.
+            return Ok(());
         }
         topic.partitions.resize_with(count, PartitionReader::default);
         topic.partitions.iter_mut().for_each(|partition| partition.handle_lookup(info));

@@ -5,12 +5,15 @@ use std::time::Duration;
 use super::{AnswerEffect, PolledPage, UpstreamSession};
 use crate::iggy_wire::{Polled, Verify};
 use crate::ingest::iggy::fingerprint::is_from_deleted_topic;
+use crate::ingest::iggy::ledger::{LossCause, POSSIBLE_GAP};
 use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::ingest::iggy_routed::advice::{describe_hole, problem_in, report};
+use crate::ingest::iggy_routed::ledgers::report_losses;
 use crate::ingest::iggy_routed::partition::{PollOutcome, PollReply};
 use crate::ingest::iggy_routed::policy::{apply_on_history_changed, apply_on_offset_expired};
-use crate::ingest::iggy_routed::position::{Basis, MirrorPosition, PartitionCursor};
+use crate::ingest::iggy_routed::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use crate::ingest::iggy_routed::schedule::ShownEnd;
+use crate::ingest::iggy_routed::topic::UpstreamTopic;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::reason;
@@ -85,6 +88,7 @@ impl UpstreamSession {
         if let Some(shown) = partition.handle_outcome(cursor, &outcome) {
             self.schedule_poll(cx.now.mono, topic, id, shown);
         }
+        self.count_reply(cx, &position.topics[place], (topic, id), &outcome, end);
         if let PollOutcome::Records(records) = outcome {
             let records = records.into();
             let bytes = polled.body_len();
@@ -97,7 +101,8 @@ impl UpstreamSession {
             }));
         }
         let is_gap = matches!(outcome, PollOutcome::Expired(_));
-        let Some(moved) = self.apply_policy(cx, (topic, id), position, outcome)? else {
+        let saved = &mut position.topics[place];
+        let Some(moved) = self.apply_policy(cx, (topic, id), saved, outcome)? else {
             return Ok(AnswerEffect::None);
         };
         if is_gap {
@@ -107,17 +112,50 @@ impl UpstreamSession {
         Ok(AnswerEffect::Moved)
     }
 
+    /// Shows the partition's ledger a reply that has this `outcome` and this `end`.
+    fn count_reply(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &TopicPosition,
+        (topic, id): (usize, u32),
+        outcome: &PollOutcome,
+        end: u64,
+    ) {
+        let by = self.nodes.observer(&self.plan, topic);
+        let Some(ledger) = self.topics[topic].ledgers.get(saved, id) else { return };
+        let next = saved.cursor(id).next;
+        match outcome {
+            PollOutcome::Records(records) => {
+                let holes = records.windows(2).map(|it| it[0].next_offset()..it[1].first_offset());
+                for hole in holes.filter(|hole| !hole.is_empty()) {
+                    ledger.observe_hole(hole, cx.now.mono);
+                }
+                // A reply that was read ahead may be older than the latest lookup.
+                ledger.restart_grace_periods();
+                if end > ledger.balance().end {
+                    cx.request(Action::Save);
+                }
+                ledger.observe_poll(end, &by, cx.now.mono);
+            }
+            PollOutcome::CaughtUp => ledger.observe_poll(end, &by, cx.now.mono),
+            PollOutcome::NeedsLookup => ledger.observe_first_message(),
+            PollOutcome::Hole(offset) => ledger.observe_hole(next..*offset, cx.now.mono),
+            _ => {}
+        }
+        report_losses(cx, &self.plan.topics[topic].upstream, ledger);
+    }
+
     /// Where the cursor moves after a reply without usable messages.
     fn apply_policy(
         &mut self,
         cx: &mut SourceCtx<'_>,
         (topic, id): (usize, u32),
-        position: &MirrorPosition,
+        saved: &mut TopicPosition,
         outcome: PollOutcome,
     ) -> Result<Option<PartitionCursor>, SourceError> {
-        let cursor = position.cursor(self.place(topic), id);
+        let cursor = saved.cursor(id);
         let next = cursor.next;
-        let created_at = position.topics[self.place(topic)].created_at.unwrap_or(0);
+        let created_at = saved.created_at.unwrap_or(0);
         let known = self.partition(topic, id).known_log(cursor, created_at, id);
         if let PollOutcome::Begins(start)
         | PollOutcome::Expired(start)
@@ -139,7 +177,15 @@ impl UpstreamSession {
                 Ok(None)
             }
             PollOutcome::Anchored(cursor) => Ok(Some(cursor)),
-            PollOutcome::Begins(offset) => Ok(Some(PartitionCursor::at_log_start(offset))),
+            PollOutcome::Begins(offset) => {
+                let ledger = self.topics[topic].ledgers.get(saved, id);
+                let owed = ledger.filter(|ledger| ledger.balance().end > 0);
+                if let Some(count @ 1..) = owed.map(|ledger| ledger.observe_start(offset)) {
+                    let why = "the first messages have expired since the log was looked up";
+                    report(cx, (POSSIBLE_GAP, count), self.about(topic, id, why));
+                }
+                Ok(Some(PartitionCursor::at_log_start(offset)))
+            }
             PollOutcome::Hole(offset) => {
                 cx.warn(self.about(topic, id, &describe_hole(next, offset)));
                 Ok(Some(PartitionCursor::reached(offset)))
@@ -147,19 +193,23 @@ impl UpstreamSession {
             PollOutcome::Expired(earliest) => {
                 let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
                 let subject = format!("{} partition {id}", self.name(topic));
-                apply_on_offset_expired(&self.plan, cx, &subject, next, earliest..end).map(Some)
+                let log = (&*subject, self.topics[topic].ledgers.get(saved, id));
+                apply_on_offset_expired(&self.plan, cx, log, next, earliest..end).map(Some)
             }
             PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => Ok(None),
             PollOutcome::Vanished(end) => {
-                let why =
-                    format!("the log ends at {end}, but has no message from offset {next} on");
-                report(cx, (reason::OFFSET_EXPIRED.code, 1), self.about(topic, id, &why));
+                // If the next lookup shows an emptied log, the ledger counts the messages.
+                self.look_up_now(cx.now.mono, topic);
+                if self.topics[topic].rows.get(id as usize).is_none_or(|row| row.start() != end) {
+                    let why = format!("the log ends at {end}, but has no message from {next} on");
+                    report(cx, (POSSIBLE_GAP, 1), self.about(topic, id, &why));
+                }
                 Ok(None)
             }
             PollOutcome::Wrong(why) => {
                 Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, self.about(topic, id, &why)))
             }
-            PollOutcome::Doubtful(shown) => self.judge(cx, topic, cursor, &known, shown),
+            PollOutcome::Doubtful(shown) => self.judge(cx, topic, saved, &known, shown),
         }
     }
 
@@ -168,7 +218,7 @@ impl UpstreamSession {
         &mut self,
         cx: &mut SourceCtx<'_>,
         topic: usize,
-        cursor: PartitionCursor,
+        saved: &mut TopicPosition,
         known: &KnownLog,
         shown: ShownLog,
     ) -> Result<Option<PartitionCursor>, SourceError> {
@@ -177,46 +227,53 @@ impl UpstreamSession {
         let by = self.nodes.observer(&self.plan, topic);
         let reader = &mut self.topics[topic].partitions[id as usize];
         let has_differed = shown.first.is_some() && !reader.is_probing();
-        match reader.judge(known, &Observation::Poll(shown), &by, now) {
+        let verdict = reader.judge(known, &Observation::Poll(shown), &by, now);
+        if let Some(Ending::Rewritten(_)) = verdict.likely_ending()
+            && let Some(ledger) = self.topics[topic].ledgers.get(saved, id)
+        {
+            ledger.observe_other_log(shown.end);
+        }
+        match verdict {
             // This node has kept what the others have trimmed, so its message becomes the anchor.
             Verdict::Continue if has_differed => {
-                return Ok(Some(PartitionCursor::reached(cursor.next)));
+                return Ok(Some(PartitionCursor::reached(saved.cursor(id).next)));
             }
             Verdict::Doubted(doubt) if doubt.probe() == Some(Probe::Lookup) => {
                 self.look_up_now(now, topic)
             }
             Verdict::Continue | Verdict::Doubted(_) => self.wait(now, topic, id),
             Verdict::Ended(ending) => {
-                return self.end_log(cx, topic, cursor, known, (ending, shown)).map(Some);
+                let detail = self.about(topic, id, &ending.describe(known, &shown));
+                self.end_log(cx, saved, (topic, id), ending.into(), detail)?;
+                return Ok(Some(saved.cursor(id)));
             }
         }
         Ok(None)
     }
 
-    /// Handles the verdict that a partition has another log. Returns the cursor in that one.
-    fn end_log(
+    /// Handles the verdict that a partition has another log, and moves its cursor to that one.
+    pub(super) fn end_log(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        topic: usize,
-        cursor: PartitionCursor,
-        known: &KnownLog,
-        (ending, shown): (Ending, ShownLog),
-    ) -> Result<PartitionCursor, SourceError> {
-        let id = known.partition;
-        let detail = self.about(topic, id, &ending.describe(known, &shown));
-        let unread = std::mem::take(self.partition(topic, id)).backlog(cursor);
+        saved: &mut TopicPosition,
+        (topic, id): (usize, u32),
+        cause: LossCause,
+        detail: String,
+    ) -> Result<(), SourceError> {
+        let name = &self.plan.topics[topic].upstream;
+        let UpstreamTopic { partitions, ledgers, .. } = &mut self.topics[topic];
+        partitions.get_mut(id as usize).map(std::mem::take);
         self.nodes.handle_ending();
-        if cursor.next == 0 {
-            // No policy applies, because the next log is read from the same offset.
-            let text = format!("{detail}; {unread} messages were purged before they were read");
-            report(cx, (reason::ROUTED_HISTORY_LOST.code, unread), text);
-        } else {
-            let problem =
-                problem_in(self.name(topic), Some(id), reason::ROUTED_HISTORY_LOST, detail);
+        let unread = ledgers.close(cx, (name, saved), Some(id), cause);
+        // At offset 0 no policy applies, because the next log is read from the same offset.
+        if saved.cursor(id).next > 0 {
+            let problem = problem_in(name, Some(id), reason::ROUTED_HISTORY_LOST, detail);
             apply_on_history_changed(&self.plan, cx, problem, unread)?;
         }
+        ledgers.begin_next(saved, Some(id));
+        saved.partitions.insert(id, PartitionCursor::reached(0));
         self.look_up_now(cx.now.mono, topic);
-        Ok(PartitionCursor::default())
+        Ok(())
     }
 
     /// Has the topic looked up before any further poll.

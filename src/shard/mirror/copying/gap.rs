@@ -29,6 +29,7 @@ use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
+use crate::time::Millis;
 
 /// The next poll to send in order to find out why upstream returned a higher offset than was
 /// requested.
@@ -129,6 +130,7 @@ impl GapDetector {
         upstream: &mut Upstream,
         checkpoint: &MirrorCheckpoint,
         polled: &Polled,
+        now: Millis,
     ) -> JumpFinding {
         let Some(found) = self.unexplained_jump_offset.take() else { return JumpFinding::None };
         let records = match record::scan(&polled.records, Verify::FramingOnly) {
@@ -174,6 +176,7 @@ impl GapDetector {
             }
             OffsetJumpQuery::Again if first.is_none() && end == found && is_all_read => {
                 upstream.reader_mut().ignore_stale_end_offset(end);
+                upstream.history_mut().ledger_at(checkpoint).observe_hole(cursor..end, now);
             }
             _ => {
                 let why = format!(
@@ -280,7 +283,11 @@ impl GapDetector {
                 checkpoint.skip_as_gap(ctx, to, end);
                 upstream.history_mut().handle_log_start(log_start);
             }
-            Some(ExplainedOffsetJump::Hole(to)) => checkpoint.continue_at(to, end),
+            Some(ExplainedOffsetJump::Hole(to)) => {
+                let ledger = upstream.history_mut().ledger_at(checkpoint);
+                ledger.observe_hole(checkpoint.position()..to, ctx.now.mono);
+                checkpoint.continue_at(to, end);
+            }
             None => return false,
         }
         true

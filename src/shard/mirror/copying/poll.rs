@@ -39,6 +39,7 @@ use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
+use crate::time::UnixMicros;
 
 /// The pause between polls while upstream's log is shorter than it was, as when the server is
 /// starting.
@@ -510,10 +511,7 @@ impl FeedPoller {
     ) -> Flow {
         self.is_lookup_in_flight = false;
         parts.upstream.require_topic_lookup();
-        let created_at = parts.checkpoint.state_entry().upstream_created_at;
-        let partition = parts.config.partition;
-        let is_same =
-            info.is_some_and(|it| it.created_at == created_at && it.partition(partition).is_some());
+        let is_same = parts.upstream.history().ledger().is_read_log(info);
         if !is_same && self.sends_queue_first(parts.destination.writer()) {
             return Continue(());
         }
@@ -523,7 +521,8 @@ impl FeedPoller {
         let first = parts.destination.writer().first_queued_message();
         let head = first.as_ref().map(|first| (first.offset, fingerprint(first)));
         if let Some(head) = head.filter(|head| self.holds_witness(&known, head.0))
-            && probe::judge(parts, ctx, &known, shown_message(head))? != ProbeOutcome::SameLog
+            && probe::judge(parts, ctx, &known, shown_message((head.0, (head.1, UnixMicros(0)))))?
+                != ProbeOutcome::SameLog
         {
             return Continue(());
         }
@@ -551,7 +550,7 @@ impl FeedPoller {
     ) -> Flow {
         let MirrorFeedComponents { upstream, checkpoint, buffers, .. } = parts;
         let had_jump = self.gap_detector.has_unexplained_jump();
-        let finding = self.gap_detector.handle_reply(upstream, checkpoint, polled);
+        let finding = self.gap_detector.handle_reply(upstream, checkpoint, polled, ctx.now.mono);
         if had_jump && !self.gap_detector.has_unexplained_jump() {
             buffers.release_permit(ctx);
             self.needs_oversize_permit = false;
@@ -664,7 +663,7 @@ impl FeedPoller {
 
     fn report_running(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) {
         if !self.later_tie.holds_records() {
-            parts.upstream.history_mut().handle_same_log(&parts.checkpoint);
+            parts.upstream.history_mut().handle_same_log();
             self.probe.handle_same_log();
         }
         parts.backoff.reset();

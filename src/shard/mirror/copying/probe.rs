@@ -16,6 +16,7 @@ use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
+use crate::time::UnixMicros;
 
 /// What the poller does after a verdict that leaves the feed in the copy phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,10 +167,10 @@ pub(crate) fn handle_contradiction(
     Continue(())
 }
 
-/// A reply that begins with this message, of which only the offset and the fingerprint are known.
-pub(crate) fn shown_message((offset, message): (u64, Fingerprint)) -> ShownLog {
+/// A reply that begins with the message that has this offset, fingerprint and append time.
+pub(crate) fn shown_message((offset, (message, at)): (u64, (Fingerprint, UnixMicros))) -> ShownLog {
     let hash = known_message(offset, &message).hash;
-    ShownLog::new(offset, Some(ShownMessage { offset, hash, appended_at: 0 }), offset + 1)
+    ShownLog::new(offset, Some(ShownMessage { offset, hash, appended_at: at.0 }), offset + 1)
 }
 
 /// A reader at the log's start has no anchor, so it polls from the offset before. The same log has

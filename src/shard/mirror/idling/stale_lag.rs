@@ -2,7 +2,7 @@
 //! destination or the disk. Their topics are looked up every [`IdlePace::lag_lookup`].
 //!
 //! A lookup cannot tell growth from a purge that was followed by more messages. When the end of a
-//! partition has risen, its *anchor*, the last copied message, is therefore polled too. If it is
+//! partition has changed, its *anchor*, the last copied message, is therefore polled too. If it is
 //! still there, the end in that reply belongs to the copied log, and a later purge is a known loss.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ use crate::shard::mirror::parts::{FeedConfig, MirrorFeedComponents, PartitionQue
 use crate::shard::mirror::resuming::compare::last_message_len;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// A feed's reported lag counts as stale if the feed is not idle and yet has had no reply to a poll
 /// for this long.
@@ -124,32 +124,44 @@ impl StaleLagLookups {
                 let reader = feed.parts.upstream.reader_mut();
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
-                let end = reader.reported_end();
-                let has_risen = feed.parts.upstream.history_mut().handle_idle_end(end);
                 feed.parts.track_progress(cx.now, false);
-                if end > feed.parts.checkpoint.position() {
-                    // The feed saves the end of its backlog in its turn.
-                    cx.ready_feeds.push_back(*id);
-                    let poll = anchor_poll(feed.parts).filter(|_| has_risen && !feed.is_copying);
-                    self.queued_requests.extend(poll.map(|poll| (*id, poll)));
-                }
             }
         }
-        Self::show_lookup(cx, feeds, Some(info));
-        if !self.queued_requests.is_empty() {
-            self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
-        }
+        self.show_lookup(cx, feeds, Some(info));
     }
 
-    /// Shows a lookup to those `feeds` of its topic that do not copy, and gives them a turn if a
-    /// log may have ended.
-    pub fn show_lookup(cx: &mut IdleMonitorCtx<'_>, feeds: &[FeedId], info: Option<&TopicInfo>) {
+    /// Shows a lookup to those `feeds` of its topic that do not poll. A feed gets a turn to save
+    /// its ledger or to report a loss.
+    pub fn show_lookup(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        feeds: &[FeedId],
+        info: Option<&TopicInfo>,
+    ) {
+        let now = Now { mono: cx.now, wall: cx.wall };
         for id in feeds {
             let feed = cx.feeds.mirror_mut(*id).map(|feed| feed.as_idle_feed_view());
-            let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { continue };
-            let history = parts.upstream.history_mut();
-            history.handle_idle_lookup(&parts.checkpoint, cx.conns, info, cx.now);
-            cx.ready_feeds.extend(history.may_have_ended().then_some(*id));
+            let Some(feed) = feed.filter(|it| !it.is_copying || has_stale_lag(it, cx.now)) else {
+                continue;
+            };
+            let MirrorFeedComponents { upstream, checkpoint, .. } = &mut *feed.parts;
+            let history = upstream.history_mut();
+            let before = history.balance();
+            if !feed.is_copying {
+                history.handle_idle_lookup(checkpoint, cx.conns, info, now);
+            } else if !cx.conns.may_lag(history.node().conn) || history.ledger().is_read_log(info) {
+                history.count_lookup(checkpoint, cx.conns, info, now);
+            }
+            let balance = history.balance();
+            let has_backlog = balance.end > checkpoint.position();
+            cx.ready_feeds.extend((has_backlog || history.may_have_ended()).then_some(*id));
+            let has_changed =
+                has_backlog && balance != before && history.ledger().is_read_log(info);
+            let poll = anchor_poll(feed.parts).filter(|_| has_changed && !feed.is_copying);
+            self.queued_requests.extend(poll.map(|poll| (*id, poll)));
+        }
+        if !self.queued_requests.is_empty() {
+            self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
         }
     }
 

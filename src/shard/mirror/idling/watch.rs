@@ -29,7 +29,7 @@ use crate::shard::pipeline::conns::{Conns, Side};
 use crate::shard::pipeline::feeds::Feeds;
 use crate::shard::pipeline::reserve::Use;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 /// A request that is due but cannot be sent is tried again after this time.
 pub(super) const IDLE_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -111,6 +111,7 @@ impl IdleFeedView<'_> {
 /// The parts of the pipeline that the checks of idle topics may use during one call.
 pub(crate) struct IdleMonitorCtx<'a> {
     pub now: Millis,
+    pub wall: UnixMicros,
     pub feeds: &'a mut Feeds,
     pub conns: &'a mut Conns,
     pub budget: &'a mut Budget,
@@ -314,7 +315,7 @@ impl IdleTopicMonitors {
         match reply {
             _ if cx.draining => {}
             Ok(Reply::Topic(Some(info))) => self.stale_lags.handle_lookup(cx, &feeds, &info),
-            Ok(Reply::Topic(None)) => StaleLagLookups::show_lookup(cx, &feeds, None),
+            Ok(Reply::Topic(None)) => self.stale_lags.show_lookup(cx, &feeds, None),
             Ok(Reply::Polled(polled)) => StaleLagLookups::handle_anchor(cx, to.feed, &polled),
             _ => {}
         }

@@ -15,7 +15,7 @@ use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::iggy::fingerprint::{end_of_empty_reply, fingerprint};
-use crate::ingest::iggy::log_identity::{KnownLog, Probe, ShownLog, Verdict};
+use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::history::{UpstreamHistory, shown_log};
 use crate::shard::mirror::parts::{
@@ -347,6 +347,19 @@ impl LogTailComparison {
             );
             let probe = UpstreamProbe { from: Some(end), end, may_have_expired: true, detail };
             return self.judge(checkpoint, history, ctx, probe, ShownLog::new(end, None, log_end));
+        }
+        // Producers may repeat their messages, so the saved one must also be as old as it was.
+        let known = history.known_log(checkpoint);
+        if let Some(saved) = known.witness.message.filter(|_| has_match)
+            && let Some(record) = records.iter().find_map(|it| it.clone().from_offset(saved.offset))
+        {
+            let shown = shown_log(saved.offset, end, polled, &[record]);
+            if let Some(ending @ Ending::Rewritten(_)) = known.compare(&Observation::Poll(shown)) {
+                let detail = ending.describe(&known, &shown);
+                let from = Some(saved.offset);
+                let probe = UpstreamProbe { from, end: known.end, may_have_expired: true, detail };
+                return self.judge(checkpoint, history, ctx, probe, shown);
+            }
         }
         if has_match {
             self.found_equal_messages = true;

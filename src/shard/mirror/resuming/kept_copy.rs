@@ -56,18 +56,18 @@ impl KeptCopyCheck {
         let now = ctx.now.mono;
         let history = &copy.history;
         let is_deleted = history.is_deleted(ctx);
-        if (is_deleted || history.is_replaced(copy.checkpoint))
-            && history.accounts().awaits_count_of_copies(copy.checkpoint)
+        if (is_deleted || history.has_other_partition(copy.checkpoint))
+            && history.awaits_count_of_copies(copy.checkpoint)
         {
             return true;
         }
         let is_deleted = is_deleted && !copy.is_new_copy();
         let has_ended = is_deleted
-            || history.accounts().known_end().is_closed() && !copy.is_new_copy()
+            || history.is_closed_by_purge() && !copy.is_new_copy()
             || history.new_copy_cause() == Some(NewCopyCause::HistoryChanged);
         let is_time = if history.topic().is_deleted() { !self.is_done } else { now >= self.due };
         let has_acks = copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
-            && !history.accounts().is_renamed(copy.checkpoint);
+            && !history.is_renamed(copy.checkpoint);
         has_ended && is_time && (has_acks || keeps_removed_partition(copy, ctx))
     }
 
@@ -100,7 +100,7 @@ impl KeptCopyCheck {
         };
         let end = info.partition(copy.config.partition).map_or(0, |row| row.end());
         let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(end);
-        if !copy.history.accounts().awaits_count_of_copies(copy.checkpoint) {
+        if !copy.history.awaits_count_of_copies(copy.checkpoint) {
             return self.check_acks(copy, ctx, purge_detector, info);
         } else if end <= expected_end {
             return self.finish_count(copy.checkpoint);
@@ -112,7 +112,7 @@ impl KeptCopyCheck {
         ))
     }
 
-    /// Lets the feed close its account, after which the acks are checked.
+    /// Lets the feed close the log, after which the acks are checked.
     fn finish_count(&mut self, checkpoint: &mut MirrorCheckpoint) -> Flow<PartitionQuery> {
         checkpoint.settle_unacked_copies();
         self.due = Millis(0);
@@ -129,7 +129,7 @@ impl KeptCopyCheck {
         if keeps_removed_partition(copy, ctx) && info.partitions_count <= copy.config.partition {
             // Both sides have removed the partition, so one that is added again starts afresh.
             let created_at = copy.history.topic_created_at();
-            copy.history.drop_backlog();
+            copy.history.drop_backlog(ctx.now.mono);
             copy.checkpoint.record_epoch_cause("both clusters have removed the partition".into());
             copy.checkpoint.mark_outdated_gaps(created_at);
             copy.checkpoint.start_copy(0, 0, created_at, info.created_at);
@@ -246,7 +246,7 @@ fn keeps_removed_partition(copy: &CopyState<'_>, ctx: &Ctx<'_>) -> bool {
 fn adopt_unacked_copies(copy: &mut CopyState<'_>, ctx: &mut Ctx<'_>, info: &TopicInfo) {
     let map = copy.checkpoint.map();
     let end = info.partition(copy.config.partition).map(|row| row.end());
-    if let Some(end) = end.min(map.downstream(copy.history.accounts().known_end().highest()))
+    if let Some(end) = end.min(map.downstream(copy.history.balance().end))
         && let Some(position) = map.upstream(end).filter(|it| *it > copy.checkpoint.position())
     {
         copy.checkpoint.adopt_compared_position(ctx, position, end, None);

@@ -17,4 +17,5 @@ pub(super) mod purge;
 pub(super) mod query_failure;
 pub(super) mod query_size;
 pub(super) mod resume;
+mod step;
 pub(super) mod tail;

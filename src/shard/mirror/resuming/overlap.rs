@@ -148,7 +148,7 @@ impl OverlapCheck {
     pub(super) fn handle_reply(
         &mut self,
         copy: &mut CopyState<'_>,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         polled: &Polled,
         destination_created_at: u64,
     ) -> Flow<OverlapOutcome> {
@@ -252,7 +252,7 @@ impl OverlapCheck {
     fn continue_copy(
         &self,
         copy: &mut CopyState<'_>,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         place: Continuation,
         polled: &Polled,
         created_at: u64,

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use crate::iggy_client::event::Failure;
-use crate::iggy_wire::ServerError;
+use crate::iggy_wire::{Reply, ServerError};
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, describe_failure, is_upstream, retry_later,
@@ -14,6 +14,17 @@ use crate::status::reason;
 
 pub(crate) fn is_lookup(purpose: RequestPurpose) -> bool {
     matches!(purpose, RequestPurpose::UpstreamTopic | RequestPurpose::DownstreamTopic)
+}
+
+/// Whether a request has failed in a way that another try may mend.
+pub(crate) fn is_passing(reply: &Result<Reply, Failure>) -> bool {
+    match *reply {
+        Err(Failure::Refused(code)) => {
+            ServerError { code }.is_passing() || ServerError { code }.is_unauthenticated()
+        }
+        Err(Failure::Lost | Failure::TimedOut) => true,
+        _ => false,
+    }
 }
 
 pub(crate) fn unexpected_reply<T>(purpose: RequestPurpose) -> Flow<T> {

@@ -22,15 +22,16 @@ use super::new_topic::{self, NewTopicWait};
 use super::overlap::{OverlapCheck, OverlapOutcome};
 use super::poison;
 use super::purge::PurgeDetector;
-use super::query_failure::{handle_failed_query, is_lookup, unexpected_reply};
+use super::query_failure::{handle_failed_query, is_lookup, is_passing, unexpected_reply};
 use super::query_size::QuerySize;
+use super::step::{ResumeAction, ResumeStep};
 use super::tail::{DestinationLogTail, ExpectedTail, Hole, TailSearch, TailSearchStep};
-use crate::batch::Fingerprint;
 use crate::iggy_client::cluster::nodes::Nodes;
 use crate::iggy_client::cluster::quorum::Shown;
 use crate::iggy_client::event::{ConnId, Failure};
-use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
+use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo};
 use crate::sabotage::Sabotage;
+use crate::shard::mirror::buffers::MAX_ROSTER_REPLY_BYTES;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::copying::read_back::AckedSample;
@@ -47,37 +48,6 @@ use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
-
-#[derive(Debug, Default)]
-enum ResumeStep {
-    #[default]
-    Idle,
-    /// Both topics are being looked up. Upstream's reply is checked first, because the destination
-    /// would wrongly look lost if `from` and `to` were swapped. The destination's reply waits here
-    /// if it arrives first.
-    Identifying(Option<SharedTopicLookup>),
-    IdentifyingDestination,
-    /// A message that is too large for the copy phase's read-back is being polled.
-    ReadingBack(Arc<TopicInfo>),
-    CheckingAcks(Arc<TopicInfo>),
-    Searching(LeaderSearch),
-    ReadingTail(TailSearch),
-    /// The search for the start follows, unless the copy has begun.
-    CheckingOverlap(Option<StartOffsetSearch>),
-    /// The new copy will repeat the upstream offsets in the range.
-    Locating(StartOffsetSearch, Range<u64>),
-    Comparing(LogTailComparison),
-}
-
-/// What a step needs of the feed's other components before the resume can go on.
-enum ResumeAction {
-    Query(PartitionQuery),
-    /// Both topics have passed their checks, and this is the lookup of the destination.
-    AcceptTopics(Arc<TopicInfo>),
-    Search(LeaderSearch),
-    /// The comparison has found the logs equal. The fingerprint is that of the last copy.
-    AcceptComparison(Option<Fingerprint>),
-}
 
 /// The state of a feed's resume: its current step, and what earlier attempts have seen of the
 /// destination.
@@ -256,7 +226,7 @@ impl Resume {
         purpose: RequestPurpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
-        use RequestPurpose::{Primary, Vote};
+        use RequestPurpose::{Primary, Uptime, Vote};
         if matches!(purpose, Primary | Vote) && new_topic::is_miss(&reply) {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
@@ -266,6 +236,11 @@ impl Resume {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
                 read.handle_reply(leader, &mut parts.checkpoint, ctx, conn, &reply);
                 return self.turn(parts, ctx);
+            }
+            (Uptime, _, &mut ResumeStep::ReadingUptime(end)) if !is_passing(&reply) => {
+                let copy = parts.copy();
+                copy.history.refuse_change_by_crash(copy.checkpoint, ctx, reply.as_ref().ok())?;
+                self.search_start_offset(&copy, end)?
             }
             (Primary, Ok(Reply::Primary(node)), _) => {
                 let may_be_short = self.end_check.is_in_doubt()
@@ -317,6 +292,9 @@ impl Resume {
     ) -> Flow {
         match action {
             ResumeAction::Query(query) => parts.send_query(ctx, query),
+            ResumeAction::ReadUptime => {
+                parts.request(ctx, Request::Stats, RequestPurpose::Uptime, MAX_ROSTER_REPLY_BYTES)
+            }
             ResumeAction::AcceptTopics(info) => {
                 let next = self.handle_topics_verified(parts, ctx, info)?;
                 self.carry_out(parts, ctx, next)?;
@@ -762,6 +740,14 @@ impl Resume {
     }
 
     fn begin_start_offset_search(&mut self, copy: &CopyState<'_>, end: u64) -> Flow<ResumeAction> {
+        if copy.history.follows_unseen_change(copy.checkpoint).is_none() {
+            return self.search_start_offset(copy, end);
+        }
+        self.step = ResumeStep::ReadingUptime(end);
+        Continue(ResumeAction::ReadUptime)
+    }
+
+    fn search_start_offset(&mut self, copy: &CopyState<'_>, end: u64) -> Flow<ResumeAction> {
         let CopyState { config, checkpoint, history, .. } = copy;
         let order = history.fixed_start().and_then(|start| start.recopy);
         let may_append = self.is_same_topic(copy)

@@ -169,7 +169,7 @@ impl MirrorTask {
             let name = copies_of(&machine.topics, upstream).next().map(|it| it.name.clone());
             let Some(name) = name else { return };
             if machine.listed(&name).is_none() {
-                machine.close_account(now, &name, None);
+                machine.close_deleted_logs(now, &name);
             }
             machine.deleted.forget(&machine.topics[&name], &mut machine.rounds);
             self.send_events(control, machine);
@@ -184,7 +184,7 @@ impl MirrorTask {
 
 /// Whether the topic has an uncopied log, or may just have been renamed to a name that has one.
 fn needs_positions(machine: &Provisioner, topic: &ProvisionedTopic) -> bool {
-    !topic.account.is_empty()
+    !topic.uncopied.is_empty()
         || (machine.listed(&topic.name).is_none() && !machine.deleted.contains(&topic.name))
 }
 

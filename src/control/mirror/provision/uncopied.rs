@@ -1,0 +1,137 @@
+//! Holds the ledgers of the logs that no feed would report as lost: those in which no feed has a
+//! position, and those that have taken the name of a retired topic.
+//!
+//! A partition's ledger is dropped when its feed has a position. If the feed has seen fewer
+//! messages than that ledger, the log may have been purged just before the feed began. The ledger
+//! then stays until another lookup has shown whether that is so.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use twox_hash::XxHash3_64;
+
+use crate::config::TopicPlan;
+use crate::ingest::iggy::ledger::{Ledger, LogLoss, LossCause};
+use crate::statefile::control::{ControlState, TopicStart};
+use crate::status::losses::Loss;
+use crate::time::UnixMicros;
+
+/// The ledgers under one upstream name, by partition.
+#[derive(Debug, Default)]
+pub(super) struct UncopiedLogs {
+    pub ledgers: BTreeMap<u32, Ledger>,
+    /// The creation time of the topic in the latest lookup.
+    pub topic_created_at: u64,
+    /// The creation time of each topic and the id of each partition in which a log has ended.
+    ended: BTreeSet<(u64, u32)>,
+    /// How many purges have been seen.
+    purges: u64,
+}
+
+/// The messages that one ending has taken.
+#[derive(Debug)]
+pub(super) struct EndedBacklog {
+    /// The lowest partition and its loss, whose cause the others share.
+    pub partition: u32,
+    pub first: LogLoss,
+    /// The number of messages, by partition.
+    pub counts: BTreeMap<u32, u64>,
+    /// The end offsets of those logs that the topic had when it was first seen under this name.
+    pub ends: BTreeMap<u32, u64>,
+    earlier_purges: u64,
+}
+
+impl UncopiedLogs {
+    /// Continues with what [`UncopiedLogs::ends_to_save`] has returned before a restart.
+    pub fn restored(control: &ControlState, name: &TopicPlan, fixed: &TopicStart) -> UncopiedLogs {
+        let topic_created_at = fixed.found.map_or(0, |(created_at, _)| created_at);
+        let ends = control.known_ends(&name.upstream, topic_created_at).into_iter().flatten();
+        let ledgers = ends.map(|(&id, &end)| {
+            (id, Ledger::unread(id, topic_created_at, fixed.offsets.get(&id).copied(), end))
+        });
+        UncopiedLogs { topic_created_at, ledgers: ledgers.collect(), ..UncopiedLogs::default() }
+    }
+
+    /// The end offsets of the logs that have a backlog.
+    pub fn ends_to_save(&self) -> BTreeMap<u32, u64> {
+        let balances = self.ledgers.iter().map(|(id, ledger)| (*id, ledger.balance()));
+        balances.filter(|(_, it)| it.later_waiting > 0).map(|(id, it)| (id, it.later_end)).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        !self.ledgers.values().any(Ledger::has_later_log)
+    }
+
+    /// Takes an end offset from status. After an ending, it may be that of the former log.
+    pub fn record_shown_end(&mut self, partition: u32, end: u64) {
+        if let Some(ledger) = self.ledgers.get_mut(&partition).filter(|_| self.ended.is_empty()) {
+            ledger.observe_end(end);
+        }
+    }
+
+    /// Whether the log of this partition is known to have gone beyond this end offset.
+    pub fn exceeds(&self, partition: u32, end: u64) -> bool {
+        self.ledgers.get(&partition).is_some_and(|ledger| ledger.balance().later_end > end)
+    }
+
+    /// Leaves the log of this partition to its feed.
+    pub fn hand_over(&mut self, partition: u32) {
+        self.ledgers.remove(&partition);
+    }
+
+    /// Takes the losses of all ledgers, and joins those of one ending.
+    pub fn take_endings(&mut self) -> Vec<EndedBacklog> {
+        let mut endings = BTreeMap::new();
+        for (&partition, ledger) in &mut self.ledgers {
+            for loss in ledger.take_losses(|_| true) {
+                let is_of_partition = !loss.may_be_renamed() && !loss.cause.is_purge();
+                let key = (loss.topic, loss.cause, is_of_partition.then_some(partition));
+                let ending = endings.entry(key).or_insert_with(|| EndedBacklog {
+                    partition,
+                    first: loss,
+                    counts: BTreeMap::new(),
+                    ends: BTreeMap::new(),
+                    earlier_purges: self.purges,
+                });
+                *ending.counts.entry(partition).or_default() += loss.count();
+                ending.first = if loss.is_certain() { ending.first } else { loss };
+                if self.ended.insert((loss.topic, partition)) {
+                    ending.ends.insert(partition, loss.end);
+                }
+            }
+        }
+        self.purges += u64::from(endings.keys().any(|(_, cause, _)| cause.is_purge()));
+        if let Some(&(topic, _, _)) = endings.keys().next() {
+            self.ended
+                .retain(|(created_at, _)| [topic, self.topic_created_at].contains(created_at));
+        }
+        endings.into_values().collect()
+    }
+}
+
+impl EndedBacklog {
+    /// The [`Loss::shared_id`], which is the same on every member that has seen this ending.
+    pub fn shared_id(&self, name: &TopicPlan) -> u64 {
+        let part = match self.first.cause {
+            LossCause::Removed | LossCause::AddedAgain => {
+                format!("partition {} {}", self.partition, self.first.partition.unwrap_or(0))
+            }
+            cause if cause.is_purge() => format!("purge {}", self.earlier_purges),
+            _ => "topic".to_owned(),
+        };
+        let text = format!("{part} {} {} {}", self.first.topic, name.upstream, name.downstream);
+        XxHash3_64::oneshot(text.as_bytes())
+    }
+
+    /// The loss of `count` messages, for the topic's `name` or for a former one as its `subject`.
+    pub fn loss(&self, name: &TopicPlan, subject: &TopicPlan, count: u64, now: UnixMicros) -> Loss {
+        let TopicPlan { upstream, downstream } = name;
+        let event = self.first.cause.describe(self.partition);
+        let topic = match subject == name {
+            true => upstream.to_string(),
+            false => format!("{}, renamed to {upstream},", subject.upstream),
+        };
+        let cause =
+            format!("upstream topic {topic} {event} before its copy to {downstream} had begun");
+        Loss::new(self.first.reason(), &subject.upstream.to_string(), count, &cause, now)
+    }
+}

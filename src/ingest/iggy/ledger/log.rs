@@ -1,0 +1,226 @@
+//! A ledger's entry for one log, and the losses that follow from it.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::ingest::iggy::holes::is_first_after_crash;
+use crate::ingest::iggy::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
+use crate::time::Millis;
+
+/// The reason of a suspected loss.
+pub(crate) const POSSIBLE_GAP: &str = "possible_gap";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Log {
+    /// The creation time of the topic, and that of the partition once a lookup has shown it.
+    pub topic: u64,
+    pub partition: Option<u64>,
+    /// The offsets below this one precede the start of the copy, or are recorded as lost.
+    pub owed_from: u64,
+    /// The highest end that a reply has shown. A purge keeps the creation times, so an end from a
+    /// lookup may already be that of the next log.
+    pub seen: u64,
+    /// What `seen` was before a lookup last raised it.
+    pub earlier: u64,
+    /// The highest end that was certainly this log's.
+    pub proven: u64,
+    pub ending: Option<LossCause>,
+    pub is_closed: bool,
+    /// An end that no lookup has to reach yet.
+    #[serde(skip)]
+    pub shown: u64,
+    #[serde(skip)]
+    pub judge: Judge,
+}
+
+/// Why upstream no longer has some messages. The order of the variants is saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum LossCause {
+    Deleted,
+    /// A newer topic has taken the name.
+    Replaced,
+    /// An older topic has taken the name, as when the address leads to another cluster.
+    Displaced,
+    Removed,
+    /// The partition was removed and added again.
+    AddedAgain,
+    /// The log has become shorter.
+    Shortened,
+    /// A poll has shown the messages of another log.
+    Rewritten,
+    /// The log goes on, but has lost messages above the position.
+    Cut,
+    Expired,
+}
+
+/// The offsets of one log that were owed, and will never be copied. If it has none, the log has
+/// ended while upstream was out of sight, and the size of the loss is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogLoss {
+    /// The creation times of the topic and of the partition.
+    pub topic: u64,
+    pub partition: Option<u64>,
+    pub cause: LossCause,
+    pub first: u64,
+    /// The loss of the offsets from this one on is only suspected.
+    pub certain_end: u64,
+    pub end: u64,
+    #[serde(skip)]
+    pub found_at: Millis,
+}
+
+impl Log {
+    pub fn new(topic: u64, owed_from: u64, end: u64) -> Log {
+        Log { topic, owed_from, seen: end, earlier: end, ..Log::default() }
+    }
+
+    pub fn known(&self, partition: u32) -> KnownLog {
+        KnownLog {
+            topic_created_at: self.topic,
+            partition,
+            partition_created_at: self.partition,
+            end: self.seen,
+            ..KnownLog::default()
+        }
+    }
+
+    pub fn judge_lookup(
+        &mut self,
+        partition: u32,
+        info: Option<&TopicInfo>,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> Verdict {
+        self.judge.observe(&self.known(partition), &Observation::Lookup(info), by, now)
+    }
+
+    pub fn highest_end(&self) -> u64 {
+        self.seen.max(self.shown)
+    }
+
+    /// The end of the log, or 0 if none of its messages is owed.
+    pub fn owed_end(&self) -> u64 {
+        if self.seen > self.owed_from { self.seen } else { 0 }
+    }
+
+    /// Whether the topic or the partition was created after that of the `other` log.
+    pub fn is_newer_than(&self, other: &Log) -> bool {
+        (self.topic, self.partition) > (other.topic, other.partition.or(self.partition))
+    }
+
+    /// Takes the partition from a lookup of this log.
+    pub fn enter(&mut self, row: &PartitionInfo) {
+        if self.seen == 0 && is_first_after_crash(row.start()) {
+            self.owed_from = self.owed_from.max(row.start());
+        }
+        self.partition = Some(row.created_at);
+        if row.end() > self.seen {
+            self.earlier = std::mem::replace(&mut self.seen, row.end());
+        }
+        // No poll can confirm the end of a log that has no message left.
+        if row.messages_count == 0 {
+            self.earlier = self.seen;
+        }
+    }
+
+    /// Takes an end that is certainly this log's.
+    pub fn continue_to(&mut self, end: u64) {
+        self.seen = self.seen.max(end);
+        self.earlier = self.earlier.max(end);
+        self.proven = end;
+        self.ending = None;
+        self.is_closed = false;
+    }
+
+    /// Forgets that the log has gone beyond `end`.
+    pub fn limit_to(&mut self, end: u64) {
+        self.seen = self.seen.min(end);
+        self.earlier = self.earlier.min(end);
+        self.proven = self.proven.min(end);
+    }
+
+    pub fn unknown_loss(&self, cause: LossCause, found_at: Millis) -> LogLoss {
+        let Log { topic, partition, .. } = *self;
+        LogLoss { topic, partition, cause, first: 0, certain_end: 0, end: 0, found_at }
+    }
+
+    /// The suspected loss of these offsets, unless there are none.
+    pub fn loss(&self, cause: LossCause, offsets: Range<u64>, now: Millis) -> Option<LogLoss> {
+        let Range { start: first, end } = offsets;
+        let loss = LogLoss { first, certain_end: first, end, ..self.unknown_loss(cause, now) };
+        (first < end).then_some(loss)
+    }
+}
+
+impl From<Ending> for LossCause {
+    fn from(ending: Ending) -> LossCause {
+        match ending {
+            Ending::Deleted => LossCause::Deleted,
+            Ending::Replaced => LossCause::Replaced,
+            Ending::OlderTopic(_) => LossCause::Displaced,
+            Ending::PartitionRemoved => LossCause::Removed,
+            Ending::PartitionReplaced => LossCause::AddedAgain,
+            Ending::EndFell => LossCause::Shortened,
+            Ending::Rewritten(_) => LossCause::Rewritten,
+        }
+    }
+}
+
+impl LossCause {
+    /// Whether the whole topic has left its name.
+    pub fn is_departure(self) -> bool {
+        matches!(self, LossCause::Deleted | LossCause::Replaced | LossCause::Displaced)
+    }
+
+    /// Whether the partition has stayed, so that its lookups go on with the next log.
+    pub fn is_purge(self) -> bool {
+        matches!(self, LossCause::Shortened | LossCause::Rewritten)
+    }
+
+    /// Completes a sentence about the topic or its `partition`.
+    pub fn describe(self, partition: u32) -> String {
+        match self {
+            LossCause::Deleted => "was deleted".to_owned(),
+            LossCause::Replaced | LossCause::Displaced => "was replaced".to_owned(),
+            LossCause::Removed | LossCause::AddedAgain => format!("lost partition {partition}"),
+            LossCause::Shortened | LossCause::Rewritten => "was purged or lost its tail".to_owned(),
+            LossCause::Cut => "lost its tail in a crash or a restore".to_owned(),
+            LossCause::Expired => "lost the first messages of a new log to retention".to_owned(),
+        }
+    }
+}
+
+impl LogLoss {
+    pub fn offsets(&self) -> Range<u64> {
+        self.first..self.end
+    }
+
+    pub fn count(&self) -> u64 {
+        self.end.saturating_sub(self.first)
+    }
+
+    pub fn is_certain(&self) -> bool {
+        self.count() > 0 && self.certain_end == self.end
+    }
+
+    /// Whether the topic may still exist under another name.
+    pub fn may_be_renamed(&self) -> bool {
+        self.cause.is_departure()
+    }
+
+    /// The reason under which the loss is reported.
+    pub fn reason(&self) -> &'static str {
+        if self.is_certain() { "gap" } else { POSSIBLE_GAP }
+    }
+
+    /// Describes the loss in this `partition`, for the operator.
+    pub fn describe(&self, partition: u32) -> String {
+        let event = self.cause.describe(partition);
+        match self.count() {
+            0 => format!("the upstream topic {event} while the mirror could not see it"),
+            count => format!("the upstream topic {event} with a backlog of {count} messages"),
+        }
+    }
+}

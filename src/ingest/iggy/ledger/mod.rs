@@ -1,0 +1,494 @@
+//! Counts the messages that upstream has shown of one partition, for both kinds of mirror and for
+//! the provisioner. For every log that has had the partition's name, the ledger keeps
+//!
+//! ```text
+//! seen - owed_from = copied + lost + waiting
+//! ```
+//!
+//! It needs no knowledge of why messages are gone: whatever was seen, and is neither copied nor
+//! still upstream, becomes a [`LogLoss`]. The *read log* is the one in which a reader has its
+//! position. Only its owner closes it, because a policy may follow. *Later logs* are known only
+//! from lookups, are owed from offset 0, and end as soon as the judge finds that likely.
+//!
+//! Every layout in this module is a stored format.
+
+mod log;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use self::log::Log;
+pub(crate) use self::log::{LogLoss, LossCause, POSSIBLE_GAP};
+use super::holes::{is_first_after_crash, may_span_hole};
+use super::log_identity::{Ending, Observation, Observer, ShownLog, Verdict};
+use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::statefile::FeedState;
+use crate::statefile::balanced_acks::SavedLog;
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The most later logs, waiting losses and outages that a ledger keeps apart (I5).
+const MAX_ITEMS: usize = 8;
+/// A log that ends during a longer outage is a suspected loss of unknown size.
+const MAX_UNSEEN_MICROS: u64 = 8_000_000;
+/// A reader keeps up if its position reaches each end that it has seen within this time.
+const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(1);
+/// Stands for the first owed offset of a log, until the start policy has fixed it.
+const NOT_FIXED: u64 = u64::MAX;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Ledger {
+    partition: u32,
+    read: Option<Log>,
+    /// The last one is the present log. Those before it seem to have ended, but the node may lag.
+    later: Vec<Log>,
+    losses: Vec<LogLoss>,
+    /// The creation time of the newest topic that has had the name.
+    newest_topic: u64,
+    /// The ends of the read log at the times when upstream went out of sight. The messages below
+    /// them have existed, even if a crash has left a hole in their place.
+    ends_before_outages: Vec<u64>,
+    /// The wall times between which upstream was out of sight, until a reply continues the log.
+    outage: Option<(u64, Option<u64>)>,
+    /// Whether upstream has lost the end of the read log. That is a loss even if the log goes on.
+    is_cut: bool,
+    /// The position at which the read log was first shown too short.
+    cut_at: u64,
+    #[serde(skip)]
+    position: u64,
+    #[serde(skip)]
+    saving: Saving,
+}
+
+/// What waits in a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Balance {
+    /// The end of the read log, unless all that was seen of it is recorded as lost. Otherwise 0.
+    pub end: u64,
+    /// How the read log seems to have ended. Its waiting messages are then in doubt.
+    pub ending: Option<LossCause>,
+    /// Whether its uncopied messages have been counted as lost.
+    pub is_closed: bool,
+    /// The end of the present log if that is a later one, and how many of its messages are owed.
+    pub later_end: u64,
+    pub later_waiting: u64,
+}
+
+/// Decides when the ledger needs a save of its own.
+#[derive(Clone, Debug, Default)]
+struct Saving {
+    /// An end that the position has not reached yet, and since when it is known.
+    awaited: Option<(u64, Millis)>,
+    /// The end of the read log to save. A reader that keeps up saves no backlog, because it will
+    /// probably have copied those messages by the time of a crash.
+    end: Option<u64>,
+    /// What the latest save was requested for.
+    requested: Option<(Balance, usize)>,
+}
+
+impl Balance {
+    /// Whether upstream has certainly gone on with another log in the same topic.
+    pub fn has_other_log(self) -> bool {
+        match self.ending {
+            Some(LossCause::Rewritten | LossCause::AddedAgain) => true,
+            Some(LossCause::Shortened) => self.is_closed,
+            _ => false,
+        }
+    }
+}
+
+impl Ledger {
+    pub fn new(partition: u32) -> Ledger {
+        Ledger { partition, ..Ledger::default() }
+    }
+
+    /// The ledger of a reader whose log has reached `end`.
+    pub fn reading(partition: u32, topic_created_at: u64, end: u64) -> Ledger {
+        let read = Some(Log::new(topic_created_at, 0, end));
+        Ledger { read, newest_topic: topic_created_at, ..Ledger::new(partition) }
+    }
+
+    /// The ledger of a log that has reached `end`, and in which no reader has a position yet.
+    pub fn unread(partition: u32, topic_created_at: u64, start: Option<u64>, end: u64) -> Ledger {
+        let later = vec![Log::new(topic_created_at, start.unwrap_or(NOT_FIXED), end)];
+        Ledger { later, newest_topic: topic_created_at, ..Ledger::new(partition) }
+    }
+
+    /// The ledger that was saved with `entry`. Releases up to 0.8.0 saved only a backlog's end.
+    pub fn of_entry(entry: &FeedState, saved: &SavedLog) -> Ledger {
+        Ledger::decode(&saved.ledger).unwrap_or_else(|| {
+            let end = saved.backlog_end.unwrap_or(0);
+            Ledger::reading(entry.partition, entry.upstream_created_at, end)
+        })
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Ledger> {
+        postcard::from_bytes(bytes).ok()
+    }
+
+    /// The bytes to save. Whoever reads them has not seen upstream since `now`.
+    pub fn encode(&self, now: UnixMicros) -> Vec<u8> {
+        let mut saved = self.clone();
+        if let Some((log, end)) = saved.read.as_mut().zip(self.saving.end) {
+            log.limit_to(end.max(self.position));
+        }
+        saved.handle_outage(now);
+        postcard::to_vec(&saved).expect("serializing into memory does not fail")
+    }
+
+    /// The end of the read log in the saved ledger, if that lies beyond the position.
+    pub fn saved_backlog_end(&self) -> Option<u64> {
+        let end = self.balance().end;
+        Some(self.saving.end.unwrap_or(end).min(end)).filter(|end| *end > self.position)
+    }
+
+    /// Returns whether the ledger has changed enough to be saved although no position has moved.
+    pub fn poll_save(&mut self, now: Millis, is_stopping: bool) -> bool {
+        let balance = self.balance();
+        let Saving { awaited, end, requested } = &mut self.saving;
+        awaited.take_if(|(awaited, _)| balance.end.min(*awaited) <= self.position);
+        let is_behind = balance.end > self.position
+            && now.since(awaited.get_or_insert((balance.end, now)).1) >= MAX_CATCH_UP_TIME;
+        end.take_if(|_| is_behind || is_stopping);
+        let end = Some(*end.get_or_insert(balance.end)).filter(|end| *end > self.position);
+        let state = (Balance { end: end.unwrap_or(0), ..balance }, self.losses.len());
+        requested.replace(state).is_some_and(|before| before != state)
+    }
+
+    pub fn balance(&self) -> Balance {
+        let read = self.read.as_ref();
+        let present = self.later.last();
+        Balance {
+            end: read.filter(|log| !log.is_closed).map_or(0, Log::owed_end),
+            ending: read.and_then(|log| log.ending),
+            is_closed: read.is_some_and(|log| log.is_closed),
+            later_end: present.map_or(0, Log::highest_end),
+            later_waiting: present.map_or(0, |log| log.highest_end().saturating_sub(log.owed_from)),
+        }
+    }
+
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Whether the ledger holds anything that a reader's `position` does not imply.
+    pub fn knows_more_than(&self, position: u64) -> bool {
+        let is_open = |log: &Log| log.seen > position || log.ending.is_some();
+        self.read.as_ref().is_some_and(is_open) || self.has_later_log() || self.has_losses()
+    }
+
+    /// Whether some log is open in which no reader has a position.
+    pub fn has_later_log(&self) -> bool {
+        !self.later.is_empty()
+    }
+
+    /// Whether a later log seems to have ended, which the judge does not believe yet.
+    pub fn is_in_doubt(&self) -> bool {
+        self.later.iter().any(|log| log.judge.finding().is_some())
+    }
+
+    /// Whether a lookup shows the topic and the partition of the read log.
+    pub fn is_read_log(&self, info: Option<&TopicInfo>) -> bool {
+        let ending = |log: &Log| log.known(self.partition).compare(&Observation::Lookup(info));
+        self.read.as_ref().is_some_and(|log| matches!(ending(log), None | Some(Ending::EndFell)))
+    }
+
+    /// The judge's verdict on what the lookups show of the read log.
+    pub fn verdict(&self, by: &Observer<'_>, now: Millis) -> Verdict {
+        let verdict = |log: &Log| log.judge.verdict(&log.known(self.partition), by, now);
+        self.read.as_ref().map_or(Verdict::Continue, verdict)
+    }
+
+    /// If nothing has shown the read log since upstream went out of sight, returns when that was.
+    pub fn unseen_since(&self) -> Option<UnixMicros> {
+        self.outage.map(|(since, _)| UnixMicros(since))
+    }
+
+    /// Takes the offset below which the reader has copied or skipped everything.
+    pub fn record_position(&mut self, position: u64) {
+        self.position = position;
+    }
+
+    /// Takes the offset at which the start policy lets the copy of an unread log begin.
+    pub fn fix_start(&mut self, start: u64) {
+        for log in self.later.iter_mut().filter(|log| log.owed_from == NOT_FIXED) {
+            log.owed_from = start;
+        }
+    }
+
+    /// Records that upstream has been out of sight `since` that time.
+    pub fn handle_outage(&mut self, since: UnixMicros) {
+        self.restart_grace_periods();
+        let Some(log) = self.read.as_ref().filter(|log| log.ending.is_none()) else { return };
+        self.outage = Some((self.outage.map_or(since.0, |(earlier, _)| earlier), None));
+        self.ends_before_outages.retain(|end| (self.position..log.seen).contains(end));
+        self.ends_before_outages.truncate(MAX_ITEMS - 1);
+        self.ends_before_outages.push(log.seen);
+    }
+
+    /// Makes the judges begin again, because time without a reply must not count.
+    pub fn restart_grace_periods(&mut self) {
+        self.read.iter_mut().chain(&mut self.later).for_each(|log| log.judge.clear());
+    }
+
+    /// Takes a lookup of the topic that has the name, if any.
+    pub fn observe_lookup(&mut self, info: Option<&TopicInfo>, by: &Observer<'_>, now: Now) {
+        let row = info.and_then(|info| info.partition(self.partition));
+        if info.is_some_and(|info| self.is_outdated(info, row, by)) {
+            return;
+        }
+        if let Some((_, until)) = &mut self.outage {
+            until.get_or_insert(now.wall.0);
+        }
+        let topic_created_at = info.map(|info| info.created_at);
+        // The topic was only away.
+        self.losses.retain(|it| !it.may_be_renamed() || Some(it.topic) != topic_created_at);
+        let mut is_found = self.judge_read_log(info, by, now.mono);
+        for mut log in std::mem::take(&mut self.later) {
+            if is_found && Some(log.topic) == topic_created_at {
+                // What seemed to follow the present log was a lagging view of it.
+                continue;
+            }
+            let verdict = log.judge_lookup(self.partition, info, by, now.mono);
+            let ending = match verdict {
+                // A server that is starting may lack a whole topic.
+                Verdict::Doubted(doubt) if doubt.ending == Ending::Deleted => None,
+                Verdict::Doubted(doubt) if self.later.len() == MAX_ITEMS => Some(doubt.ending),
+                _ => verdict.likely_ending(),
+            };
+            if let Some(ending) = ending {
+                self.close_later_log(&log, ending.into(), now.mono);
+                continue;
+            }
+            is_found |= verdict == Verdict::Continue || topic_created_at < Some(log.topic);
+            if let (Some(row), Verdict::Continue) = (row, verdict) {
+                log.enter(row);
+            }
+            self.later.push(log);
+        }
+        if let Some((topic, row)) = topic_created_at.zip(row).filter(|_| !is_found) {
+            let mut log = Log::new(topic, 0, 0);
+            log.enter(row);
+            self.later.push(log);
+            self.newest_topic = self.newest_topic.max(topic);
+        }
+    }
+
+    /// Whether a lookup leaves the partition out, or comes from a node that still has a former one.
+    fn is_outdated(&self, info: &TopicInfo, row: Option<&PartitionInfo>, by: &Observer) -> bool {
+        let Some(row) = row else { return self.partition < info.partitions_count };
+        let is_newer =
+            |log: &Log| log.topic == info.created_at && log.partition > Some(row.created_at);
+        by.may_lag && self.read.iter().chain(&self.later).any(is_newer)
+    }
+
+    /// Returns whether the lookup describes the read log.
+    fn judge_read_log(&mut self, info: Option<&TopicInfo>, by: &Observer<'_>, now: Millis) -> bool {
+        use LossCause::{AddedAgain, Removed, Rewritten, Shortened};
+        let row = info.and_then(|info| info.partition(self.partition));
+        let verdict = self.judge_end(&Observation::Lookup(info), row.map(|it| it.end()), by, now);
+        let Some(log) = &mut self.read else { return false };
+        let is_same_topic = info.is_some_and(|info| info.created_at == log.topic);
+        let ending = match (log.ending, verdict.ending().map(LossCause::from)) {
+            (_, Some(AddedAgain)) => Some(AddedAgain),
+            // A log that has regained its length may be another one, which only a poll can tell.
+            (known @ Some(Shortened | Rewritten), _) => known,
+            (known @ Some(Removed | AddedAgain), _) if !is_same_topic => known,
+            (_, shown) => shown,
+        };
+        if std::mem::replace(&mut log.ending, ending).is_none() && ending.is_some() {
+            log.proven = log.seen;
+        }
+        let Some(row) = row.filter(|_| ending.is_none()) else { return false };
+        // A log that has kept its length was not touched during the outage.
+        self.outage.take_if(|_| row.end() == log.seen);
+        log.is_closed = false;
+        log.enter(row);
+        self.saving.end = None;
+        true
+    }
+
+    /// Shows a reply with this `end` to the judge of the read log, and notes a lost tail.
+    fn judge_end(
+        &mut self,
+        seen: &Observation<'_>,
+        end: Option<u64>,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> Verdict {
+        let Some(log) = &mut self.read else { return Verdict::Continue };
+        if log.judge.finding().is_none() && !self.is_cut {
+            self.cut_at = self.position;
+        }
+        let verdict = log.judge.observe(&log.known(self.partition), seen, by, now);
+        // Replies may overtake each other, but not across an outage. A server that is starting
+        // shows an empty log.
+        let has_lost_tail = |end: u64| {
+            let is_below_outage = end > 0 && Some(&end) < self.ends_before_outages.last();
+            let is_unread = self.position == 0 && log.ending.is_some();
+            let is_believed = matches!(verdict, Verdict::Ended(_))
+                || (!by.may_lag && (is_below_outage || is_unread));
+            end >= self.position && is_believed
+        };
+        self.is_cut |= verdict.ending() == Some(Ending::EndFell) && end.is_some_and(has_lost_tail);
+        verdict
+    }
+
+    /// Takes the `end` in the reply to a poll that was tied to the read log.
+    pub fn observe_poll(&mut self, end: u64, by: &Observer<'_>, now: Millis) {
+        // A server may go on reporting an end whose messages are recorded as lost.
+        let is_owed = self.read.as_ref().is_some_and(|log| log.owed_end() > end);
+        let shown = ShownLog::new(end, None, if is_owed { end } else { u64::MAX });
+        self.judge_end(&Observation::Poll(shown), Some(end), by, now);
+        let Some(log) = &mut self.read else { return };
+        if std::mem::take(&mut self.is_cut) {
+            // New messages may have taken some of the offsets, so the whole backlog is in doubt.
+            let lost = log.loss(LossCause::Cut, self.cut_at.max(log.owed_from)..log.seen, now);
+            self.losses.extend(lost.filter(|_| !log.is_closed));
+            self.ends_before_outages.clear();
+            log.limit_to(end);
+            log.judge.clear();
+        }
+        log.continue_to(end);
+        self.later.clear();
+        self.outage = None;
+    }
+
+    /// Records that a poll after the latest lookup has found the first message of a backlog that
+    /// has no witness. A later purge is then known to take what that lookup has shown.
+    pub fn observe_first_message(&mut self) {
+        self.read.iter_mut().for_each(|log| log.earlier = log.seen);
+    }
+
+    /// Takes the `end` in a reply that has contradicted the read log.
+    pub fn observe_other_log(&mut self, end: u64) {
+        let Some(log) = &mut self.read else { return };
+        if log.ending.replace(LossCause::Rewritten).is_none() && end < log.seen {
+            log.proven = log.seen;
+        }
+    }
+
+    /// Takes an end of the present later log from a reply that may be older than the next lookup.
+    pub fn observe_end(&mut self, end: u64) {
+        self.later.last_mut().into_iter().for_each(|log| log.shown = log.shown.max(end));
+    }
+
+    /// Prepares for a lookup that begins now, and that must therefore reach every known end.
+    pub fn handle_lookup_sent(&mut self) {
+        self.later.iter_mut().for_each(|log| log.seen = log.highest_end());
+    }
+
+    /// Records that the server has no message at these offsets of the read log since a crash.
+    /// Those that it had shown before are lost, and the others never had a message.
+    pub fn observe_hole(&mut self, hole: Range<u64>, now: Millis) {
+        let Some(log) = &mut self.read else { return };
+        let known = self.ends_before_outages.iter().filter(|end| **end <= hole.end).max();
+        let lost = hole.start.max(log.owed_from)..known.copied().unwrap_or(0);
+        self.losses.extend(log.loss(LossCause::Cut, lost, now));
+        log.owed_from = log.owed_from.max(hole.end);
+    }
+
+    /// Records that retention has removed the read log's messages below `start`. Returns how many
+    /// of those from the position on were still owed.
+    pub fn observe_start(&mut self, start: u64) -> u64 {
+        let Some(log) = &mut self.read else { return 0 };
+        let count = start.saturating_sub(log.owed_from.max(self.position));
+        log.owed_from = log.owed_from.max(start);
+        count
+    }
+
+    /// Records that the present later log has no message below `start`, which is not confirmed.
+    pub fn observe_later_start(&mut self, start: u64, now: Millis) {
+        let Some(log) = self.later.last_mut() else { return };
+        self.losses.extend(log.loss(LossCause::Expired, log.owed_from..start, now));
+        log.owed_from = log.owed_from.max(start);
+    }
+
+    /// Closes the read log, which has ended for this `cause` unless the ledger knows another.
+    /// `shown_end` is its end in a reply without a tie. Returns what it has taken along, once.
+    pub fn close(&mut self, cause: LossCause, shown_end: u64, now: Millis) -> Option<LogLoss> {
+        let log = self.read.as_mut()?;
+        let cause = *log.ending.get_or_insert(cause);
+        if std::mem::replace(&mut log.is_closed, true) {
+            return None;
+        }
+        if !cause.is_purge() {
+            log.proven = log.seen.max(shown_end);
+        }
+        if let Some((since, until)) = self.outage
+            && until.unwrap_or(u64::MAX).saturating_sub(since) > MAX_UNSEEN_MICROS
+        {
+            self.losses.push(log.unknown_loss(cause, now));
+        }
+        let first = self.position.max(log.owed_from);
+        let end = log.proven.max(log.earlier);
+        let mut ends = self.ends_before_outages.iter().copied();
+        let before_hole = ends.find(|it| *it >= first && may_span_hole(*it..end));
+        let loss = log.loss(cause, first..end, now)?;
+        let certain_end = log.proven.min(before_hole.unwrap_or(end)).max(first);
+        Some(LogLoss { certain_end, ..loss })
+    }
+
+    /// Closes all later logs, because no topic has the name any more.
+    pub fn close_later_logs(&mut self, now: Millis) {
+        for log in std::mem::take(&mut self.later) {
+            self.close_later_log(&log, LossCause::Deleted, now);
+        }
+    }
+
+    fn close_later_log(&mut self, log: &Log, cause: LossCause, now: Millis) {
+        let Some(mut loss) = log.loss(cause, log.owed_from..log.highest_end(), now) else { return };
+        // A purge may have left the messages that the read log had, and an older topic may live
+        // on at another cluster.
+        let is_successor = self.read.as_ref().is_none_or(|read| log.topic > read.topic);
+        let may_return = cause == LossCause::Displaced
+            || (cause == LossCause::Replaced && log.topic < self.newest_topic);
+        if is_successor && !may_return && !cause.is_purge() && !may_span_hole(loss.offsets()) {
+            loss.certain_end = loss.end;
+        }
+        self.losses.push(loss);
+    }
+
+    /// Makes the present log the read one, so that all before it have ended. `row` is its latest
+    /// lookup, and it has no message below `start`. Returns the loss of those that were owed.
+    pub fn begin_reading(
+        &mut self,
+        topic_created_at: u64,
+        row: Option<PartitionInfo>,
+        start: u64,
+        now: Millis,
+    ) -> Option<LogLoss> {
+        let present = self.later.pop_if(|log| log.topic == topic_created_at && row.is_some());
+        for log in std::mem::take(&mut self.later) {
+            self.close_later_log(&log, LossCause::Shortened, now);
+        }
+        let mut log = present.unwrap_or_else(|| Log::new(topic_created_at, 0, 0));
+        row.iter().for_each(|row| log.enter(row));
+        let head = log.loss(LossCause::Expired, log.owed_from..start, now);
+        let head = self.read.as_ref().zip(head).map(|(former, head)| {
+            // The same partition may have kept messages that were copied before.
+            let is_new = log.is_newer_than(former) && !may_span_hole(head.offsets());
+            LogLoss { certain_end: if is_new { head.end } else { head.first }, ..head }
+        });
+        *self = Ledger {
+            read: Some(Log { owed_from: log.owed_from.max(start), earlier: log.seen, ..log }),
+            losses: std::mem::take(&mut self.losses),
+            newest_topic: self.newest_topic.max(topic_created_at),
+            ..Ledger::new(self.partition)
+        };
+        head.filter(|_| !is_first_after_crash(start))
+    }
+
+    pub fn has_losses(&self) -> bool {
+        !self.losses.is_empty()
+    }
+
+    /// Takes the losses that the owner has not been given otherwise, as far as each `is_due`.
+    pub fn take_losses(&mut self, is_due: impl Fn(&LogLoss) -> bool) -> Vec<LogLoss> {
+        let is_full = self.losses.len() > MAX_ITEMS;
+        self.losses.extract_if(.., |loss| is_full || is_due(loss)).collect()
+    }
+}
