@@ -2,10 +2,10 @@
 //! the file names them as columns, as headers or as fields of the payload. The sources compare the
 //! list with their tables.
 
+use super::row_paths::column_at;
 use super::transforms::lint::{DEBEZIUM_KEYS, RECORD_KEYS, is_also_path};
 use super::{
-    DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, ObjectEdit, RoutedPlan, RowFormat,
-    Selector, Transform,
+    DeliveryPlan, Edit, FieldTransform, ObjectEdit, RoutedPlan, RowFormat, Selector, Transform,
 };
 
 /// The part of the configuration that names a column.
@@ -169,20 +169,6 @@ impl<'p> ColumnCollector<'p> {
             has_other_origin: self.has_messages || is_of_record || is_added,
         });
     }
-}
-
-/// The column to which this path leads in a payload.
-fn column_at<'k>(format: &RowFormat<'_>, path: &[&'k str]) -> Option<&'k str> {
-    // Without metadata, Iggy's format has the new row in `data.data`.
-    let is_wrapped = format.dialect == Dialect::Iggy && !format.include_metadata;
-    let in_row = match (format.envelope, path) {
-        (EnvelopePlan::Flat, _) => path,
-        (EnvelopePlan::Record, ["data", "data", rest @ ..]) if is_wrapped => rest,
-        (EnvelopePlan::Record, ["data", rest @ ..]) if !is_wrapped => rest,
-        (EnvelopePlan::Record, ["old_data" | "after" | "before", rest @ ..]) => rest,
-        _ => return None,
-    };
-    in_row.first().copied()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 use twox_hash::XxHash3_64;
 
 use super::DeadLetterMessage;
-use crate::config::Selector;
+use crate::config::{Selector, row_paths};
 use crate::fanout::naming::BoundTable;
 use crate::fanout::route::Columns;
 use crate::fanout::transform::MessageParts;
@@ -17,9 +17,6 @@ use crate::iggy_wire::build::encode_header;
 const PREFIX: &str = "tidegate_columns.";
 const HASH_DIGITS: usize = 12;
 const HASHES_PER_HEADER: usize = 255 / HASH_DIGITS;
-/// The places at which the layouts of a payload have their row.
-const ROWS: [&[&str]; 6] =
-    [&["data"], &["data", "data"], &["after"], &["old_data"], &["before"], &[]];
 
 /// How the text that the rules read relates to the server's, which is that of a partition key.
 #[derive(Clone, Copy)]
@@ -67,7 +64,7 @@ impl DeadLetterMessage<'_> {
         spellings: &[Spelling],
     ) -> Option<Option<Vec<u8>>> {
         let parts = MessageParts { payload: self.payload, headers: &[], may_be_web_form: false };
-        let texts = ROWS.into_iter().filter_map(|row| {
+        let texts = row_paths().filter_map(|row| {
             let path = row.iter().copied().chain([name]).map(str::to_owned).collect();
             let value = parts.any_depth(&Selector::Field(path));
             value.kind.is_scalar().then(|| Some(value.text.into_owned()))

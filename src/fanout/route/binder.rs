@@ -11,14 +11,12 @@ use crate::batch::TopicName;
 use crate::config::rules::{Rule, RuleOrigin, RuleValue, TemplatePiece};
 use crate::config::{
     DeliveryPlan, Edit, FieldTransform, KeyEncoding, PartitionBy, Selector, TableName, Transform,
+    is_row_key,
 };
 use crate::fanout::destinations::Destinations;
 use crate::fanout::naming::{BoundTable, RoutingColumn, Stripped, is_blank};
 use crate::fanout::rules::{RuleList, RuleMatcher};
 use crate::fanout::transform::{Transforms, hides_column};
-
-/// The keys of the envelopes under which a payload has the columns of its row.
-const ROW_KEYS: [&str; 4] = ["data", "old_data", "after", "before"];
 
 /// Binds the rules of one source to its tables.
 #[derive(Debug)]
@@ -270,7 +268,7 @@ fn sends_whole_rows(plan: &DeliveryPlan) -> bool {
     let keeps_row = |transform: &Transform| match transform {
         Transform::Split(_) => false,
         Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
-            path.iter().all(|key| ROW_KEYS.contains(&key.as_str()))
+            path.iter().all(|key| is_row_key(key))
         }
         _ => true,
     };
@@ -288,8 +286,7 @@ fn carrier(
             index_of(plan.columns.headers.iter().find(|it| it.eq_ignore_ascii_case(name))?)
         }
         Selector::Field(path) if plan.has_columns_in_payload => {
-            let is_row_key = |key: &&String| ROW_KEYS.contains(&key.as_str());
-            let envelope = path[..path.len() - 1].iter().take_while(is_row_key).count();
+            let envelope = path[..path.len() - 1].iter().take_while(|key| is_row_key(key)).count();
             // A column may itself be called `data`.
             path[envelope.min(1)..=envelope].iter().rev().find_map(|key| index_of(key))
         }
