@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::config::{TableName, row_condition};
+use crate::config::{MAX_IDENTIFIER_BYTES, TableName, row_condition};
 use crate::status::snapshots::SnapshotRequest;
 
 /// The expected body, quoted in error responses.
@@ -10,8 +10,6 @@ const FORM: &str = concat!(
     r#"{"table": "<schema>.<name>"}, and optionally "where": "<SQL>" and "#,
     r#""order_by": "<column>", or "truncate": true"#
 );
-/// The longest name that Postgres gives a column.
-const MAX_NAME_BYTES: usize = 63;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -51,10 +49,10 @@ pub(crate) fn parse_table(text: &str) -> Result<TableName, String> {
 }
 
 pub(crate) fn parse_column(text: &str) -> Result<String, String> {
-    if !(1..=MAX_NAME_BYTES).contains(&text.len()) || text.contains('\0') {
+    if !(1..=MAX_IDENTIFIER_BYTES).contains(&text.len()) || text.contains('\0') {
         return Err(format!(
-            "the name has {} bytes; expected one column's name, of 1 to {MAX_NAME_BYTES} bytes \
-             without NUL",
+            "the name has {} bytes; expected one column's name, of 1 to \
+             {MAX_IDENTIFIER_BYTES} bytes without NUL",
             text.len()
         ));
     }

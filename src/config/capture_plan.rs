@@ -9,6 +9,9 @@ use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
 use super::selection::NamePattern;
 use crate::batch::SourceKey;
 
+/// The most bytes of a name in Postgres.
+pub(crate) const MAX_IDENTIFIER_BYTES: usize = 63;
+
 /// `[sources.<key>]` of `kind = "postgres_cdc"`, apart from the settings of its delivery.
 #[derive(Clone, Debug)]
 pub(crate) struct CaptureSettings {
@@ -361,7 +364,7 @@ fn identifier(text: &str) -> Result<(String, &str), &'static str> {
     if name.is_empty() {
         return Err("an empty name");
     }
-    if name.len() > 63 || name.contains('\0') {
+    if name.len() > MAX_IDENTIFIER_BYTES || name.contains('\0') {
         return Err("a name that Postgres cannot have (1 to 63 bytes, no NUL)");
     }
     Ok((name, rest))

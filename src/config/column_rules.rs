@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::reader::{ExpandedText, Section, short, words};
 use super::rules::RuleSet;
-use super::{RoutingPlan, TableName};
+use super::{MAX_IDENTIFIER_BYTES, RoutingPlan, TableName};
 
 const EXCLUDE: &str = "exclude_columns";
 const INCLUDE: &str = "include_columns";
@@ -245,7 +245,7 @@ fn column_names(
 
 /// The value of `text`, which was read from `key`, if it can be a column's name.
 pub(super) fn column_name(section: &Section<'_>, key: &str, text: ExpandedText) -> Option<String> {
-    if (1..=63).contains(&text.value.len()) && !text.value.contains('\0') {
+    if (1..=MAX_IDENTIFIER_BYTES).contains(&text.value.len()) && !text.value.contains('\0') {
         return Some(text.value);
     }
     let seen = format!("{:?} is not a valid column name", short(&text.shown));

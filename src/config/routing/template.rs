@@ -4,13 +4,11 @@
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
 use crate::config::sources::{checked_template, name_problem};
-use crate::config::{TableName, TableSelection};
+use crate::config::{MAX_IDENTIFIER_BYTES, TableName, TableSelection};
 
 const KEYS: [&str; 2] = ["stream_template", "topic_template"];
 const SCHEMA: &str = "{schema}";
 const TABLE: &str = "{table}";
-/// The most bytes of a name in Postgres.
-const LONGEST_IDENTIFIER: usize = 63;
 
 /// The names of a stream and a topic, with placeholders for a table's schema and name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +69,7 @@ fn read_one(routing: &Section<'_>, key: &str) -> Option<String> {
         let seen = format!("${word} is literal text, the same for every table");
         routing.warn(key, words(seen, "a placeholder in braces", format!("write {{{word}}}")));
     }
-    let longest = "x".repeat(LONGEST_IDENTIFIER);
+    let longest = "x".repeat(MAX_IDENTIFIER_BYTES);
     let filled = fill(&template, &longest, &longest);
     let problem = match name_problem(&filled) {
         _ if filled.contains(['{', '}']) => "has an unknown placeholder",

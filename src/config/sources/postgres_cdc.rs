@@ -12,8 +12,8 @@ use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
-    AcceptedRisks, CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy,
-    PayloadFormat, Risk, TableName, TableSelection,
+    AcceptedRisks, CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, MAX_IDENTIFIER_BYTES,
+    Operations, PartitionBy, PayloadFormat, Risk, TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -288,7 +288,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     };
     let slot = slot.and_then(|text| {
         let fits = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_');
-        if (1..=63).contains(&text.value.len()) && text.value.bytes().all(fits) {
+        if (1..=MAX_IDENTIFIER_BYTES).contains(&text.value.len()) && text.value.bytes().all(fits) {
             return Some(text.value);
         }
         let seen = format!("{:?} is not a valid slot name", short(&text.shown));
@@ -303,7 +303,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     };
     let publication = publication.and_then(|text| {
         let name = &text.value;
-        if (1..=63).contains(&name.len()) && !name.contains('\0') {
+        if (1..=MAX_IDENTIFIER_BYTES).contains(&name.len()) && !name.contains('\0') {
             return Some(text.value);
         }
         let seen = format!("{:?} is not a valid publication name", short(&text.shown));

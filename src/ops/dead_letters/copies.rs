@@ -5,14 +5,15 @@
 //! the destination has one, the other is sent.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::reader::{LetterReader, POLL_COUNT, Period};
+use super::reader::{LetterReader, Period, visit_digests};
 use crate::batch::TopicName;
 use crate::control::dead_letters::progress::{Progress, digest};
 use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
-use crate::iggy_wire::{MessageView, Record};
+use crate::iggy_wire::MessageView;
 use crate::time::UnixMicros;
 
 /// How far the clock that gives an origin time may be ahead of Iggy's.
@@ -84,20 +85,17 @@ impl ExistingCopies {
             let log = cluster.partition_to_continue(topic, partition, info.created_at).await?;
             let log = log.with_sizes_of(&info);
             let end = log.log_end().await?;
-            let mut from = match self.earliest {
+            let from = match self.earliest {
                 Some(time) => log.first_since(time).await?.unwrap_or(end),
                 None => log.log_start().await?,
             };
-            while from < end {
-                let records = log.read_from(from, POLL_COUNT).await?;
-                let messages = records.iter().flat_map(Record::messages);
-                // A record may begin before the offset that was asked for.
-                let digests = messages.filter(|it| it.offset >= from).map(|it| digest(&it));
-                for found in digests.filter(|it| self.wanted.contains(it)) {
+            let count = |found: u64| {
+                if self.wanted.contains(&found) {
                     *counts.entry(found).or_default() += 1;
                 }
-                from = records.last().map_or(end, Record::next_offset);
-            }
+                ControlFlow::Continue(())
+            };
+            visit_digests(&log, from..end, count).await?;
         }
         Ok(counts)
     }

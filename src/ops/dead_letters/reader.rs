@@ -2,13 +2,13 @@
 //! messages, of its partitions are merged into the order in which the source has read them.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::filter::LetterFilter;
 use super::order::{PendingUpstreamOffsets, ReadOrder};
 use crate::batch::TopicName;
-use crate::control::dead_letters::progress::{Progress, is_replaced};
-use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin};
+use crate::control::dead_letters::progress::{Progress, digest, is_replaced};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::iggy_wire::{MessageView, Record};
 use crate::time::UnixMicros;
 
@@ -238,4 +238,22 @@ impl PartitionReader {
     fn needs_poll(&self) -> bool {
         self.polled.is_empty() && !self.unread.is_empty()
     }
+}
+
+/// Passes the [`digest`] of each message at `offsets` to `visit`, until `visit` breaks. The last
+/// poll may add messages that were appended after the end of the range.
+pub(super) async fn visit_digests(
+    log: &PartitionClient<'_>,
+    mut offsets: Range<u64>,
+    mut visit: impl FnMut(u64) -> ControlFlow<()>,
+) -> Result<(), AdminError> {
+    while !offsets.is_empty() {
+        let records = log.read_from(offsets.start, POLL_COUNT).await?;
+        let mut messages = records.iter().flat_map(Record::messages);
+        if messages.try_for_each(|message| visit(digest(&message))).is_break() {
+            break;
+        }
+        offsets.start = records.last().map_or(offsets.end, Record::next_offset);
+    }
+    Ok(())
 }

@@ -9,8 +9,9 @@
 //! searches each destination from the recorded end offset for the messages that arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
-use super::reader::POLL_COUNT;
+use super::reader::{POLL_COUNT, visit_digests};
 use super::{peer, state};
 use crate::batch::TopicName;
 use crate::control::dead_letters::progress::{
@@ -20,7 +21,7 @@ use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
 };
 use crate::iggy_wire::build::{Message, build_record};
-use crate::iggy_wire::{MessageView, Record, Relay};
+use crate::iggy_wire::{MessageView, Relay};
 use crate::ops::exit::{CommandFailure, Exit};
 
 /// A message that waits to be sent for a letter.
@@ -201,19 +202,16 @@ async fn has_arrived(cluster: &AdminClient, sending: &Sending) -> Result<bool, A
     };
     let log = cluster.partition_to_continue(&topic, partition, info.created_at).await?;
     let log = log.with_sizes_of(&info);
-    let mut from = sending.end;
     let end = log.log_end().await?;
     // The source may have sent one of the messages again, so each of them must be there.
     let others = sending.others.iter().flat_map(|other| &other.letters);
     let mut missing: BTreeSet<u64> =
         sending.letters.iter().chain(others).map(|(_, digest)| *digest).collect();
-    while from < end && !missing.is_empty() {
-        let records = log.read_from(from, POLL_COUNT).await?;
-        for message in records.iter().flat_map(Record::messages) {
-            missing.remove(&digest(&message));
-        }
-        from = records.last().map_or(end, Record::next_offset);
-    }
+    let strike_off = |found: u64| {
+        missing.remove(&found);
+        if missing.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    visit_digests(&log, sending.end..end, strike_off).await?;
     Ok(missing.is_empty())
 }
 

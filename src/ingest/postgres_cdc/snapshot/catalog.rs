@@ -188,14 +188,14 @@ const ORDER_SCHEMA: &str = "SELECT s.nspname FROM pg_catalog.pg_opclass o \
     JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod WHERE m.amname = 'btree' \
     AND o.opcdefault AND o.opcintype = t.base_oid LIMIT 1";
 
-/// As [`validate`], for a snapshot that may have an order column.
-pub(crate) fn validate_ordered(
+/// The layout in the answer to [`describe_sql`], or why `snapshot` cannot read the table.
+pub(crate) fn validate(
     table: &TableName,
     filter: &ColumnFilter,
     snapshot: &TableSnapshot,
     answer: &[Rows],
 ) -> Result<SnapshotLayout, Finding> {
-    let layout = validate(table, filter, answer)?;
+    let layout = layout_in_key_order(table, filter, answer)?;
     let Some(name) = snapshot.reading.order_by.as_deref() else { return Ok(layout) };
     let is_read = layout.columns.iter().any(|column| column.is_read && column.name == name);
     let Some(row) = records(WHAT, answer).find(|row| is_read && row.value("column") == Some(name))
@@ -228,8 +228,8 @@ fn other_order(table: &TableName, condition: Option<&str>) -> Fix {
         .or(format!("if the order does not matter, replace it with `{command}`"))
 }
 
-/// The layout in the answer to [`describe_sql`], or why the table cannot be read.
-pub(crate) fn validate(
+/// The layout of the table when it is read in key order.
+fn layout_in_key_order(
     table: &TableName,
     filter: &ColumnFilter,
     answer: &[Rows],

@@ -223,7 +223,7 @@ impl SnapshotScan {
         Links { session, entry, chunks, .. }: Links<'_>,
         answer: &[Rows],
     ) -> Result<(), ScanEnd> {
-        let layout = catalog::validate_ordered(&entry.table(), &self.filter, &entry.saved, answer)
+        let layout = catalog::validate(&entry.table(), &self.filter, &entry.saved, answer)
             .map_err(|finding| ScanEnd::Refused(finding.problem(SNAPSHOT_BLOCKED)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
             let why = "snapshot_table: another table has this name now";
@@ -261,7 +261,7 @@ impl SnapshotScan {
         let Some(ScannedTable { layout, .. }) = &self.table else { return Ok(()) };
         let described = &answer[..answer.len().saturating_sub(1)];
         let saved = &links.entry.saved;
-        let current = catalog::validate_ordered(&layout.table, &self.filter, saved, described);
+        let current = catalog::validate(&layout.table, &self.filter, saved, described);
         if current.ok().as_ref() != Some(layout) {
             return Err(ScanEnd::Cut);
         }
