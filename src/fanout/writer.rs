@@ -223,6 +223,7 @@ impl<'a> BatchWriter<'a> {
         (new_route, new): (&BoundRoute, &R),
         has_new_key: bool,
     ) -> bool {
+        // These choices are only compared. Appending either row routes it again, with its doubts.
         let (old_choice, new_choice) =
             (old_route.choose_by_keys(old), new_route.choose_by_keys(new));
         let old = old_route.intent(old_choice.as_ref(), None, old);

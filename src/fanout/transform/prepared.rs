@@ -139,6 +139,7 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     #[cold]
     fn refuse_as_undecided(&mut self, cause: Cause) {
         if self.written_rule_index().is_some() {
+            // The message is refused in any case, so further doubts would change nothing.
             self.decisions.choice = self.route.choose_by_keys(&self.source_message);
         }
         self.decisions.unreadable_and_refused.get_or_insert(UnreadablePayload::of_routing(cause));
