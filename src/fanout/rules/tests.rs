@@ -405,3 +405,43 @@ fn a_message_that_is_too_large_to_read_is_dropped_if_its_payload_does_not_matter
         assert_eq!(fate, expected, "{when}");
     }
 }
+
+/// A row that was too large to read.
+struct UnreadRow;
+
+impl Columns for UnreadRow {
+    fn text(&self, _: usize) -> Option<&[u8]> {
+        None
+    }
+
+    fn is_unsent(&self, _: usize) -> bool {
+        true
+    }
+}
+
+impl SourceMessage for UnreadRow {
+    type Error = Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (1, 0)
+    }
+
+    fn write_payload(&mut self, _: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
+        Ok(())
+    }
+
+    fn describe(&self) -> String {
+        "a row".to_owned()
+    }
+}
+
+#[test]
+fn a_row_that_is_too_large_to_read_is_held_and_not_dropped_as_unmatched() {
+    let routing = "topic_column = 'kind'\nadmission.on_missing_destination = 'drop'";
+    let mut producer = Producer::new(source(CAPTURE, routing).delivery);
+    let route = producer.bind("public", "events", &[("kind", false)]).unwrap();
+    BatchWriter::new(&mut producer, usize::MAX, false).refuse_oversized(&route, UnreadRow, 1 << 30);
+    let groups = Vec::from_iter(producer.open_batch.close_batch());
+    let [held] = &groups[..] else { panic!("the row is dropped") };
+    assert!(!matches!(held.content, Content::Batch(_)));
+}

@@ -553,7 +553,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// too large to read.
     pub fn unread(route: &'r BoundRoute, message: M) -> TransformedMessage<'r, M> {
         let mut unread = TransformedMessage::untransformed(route, message);
-        unread.decisions.choice = route.choose_by_keys(&unread.source_message);
+        let TransformDecisions { choice, doubts, .. } = &mut unread.decisions;
+        *choice = route.choose_by_keys_with_doubts(&unread.source_message, doubts);
         unread
     }
 

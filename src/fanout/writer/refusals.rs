@@ -96,6 +96,7 @@ impl BatchWriter<'_> {
         // Rules that could not read the message might have given it a destination, so it does not
         // count as one that has none.
         let is_undecided = plan.route().is_some()
+            || message.decisions.doubts.iter().any(|doubt| doubt.cause.hides_value())
             || message.route.has_written_rules() && message.intent().lacks_destination();
         let place = if message.is_dropped() {
             None
