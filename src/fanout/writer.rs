@@ -127,6 +127,7 @@ impl<'a> BatchWriter<'a> {
         message: M,
         result: Result<Written, M::Error>,
     ) -> Result<(), M::Error> {
+        message.check_text()?;
         let of_rules = route.choose_by_columns(&message).flatten();
         let message = &mut TransformedMessage::unread(route, message);
         message.decisions.choice = of_rules.or(message.decisions.choice.take());
@@ -331,13 +332,19 @@ impl<'a> BatchWriter<'a> {
         else {
             return self.route_and_append(route, message);
         };
-        rule.into_iter().for_each(|index| outcomes.count_rule(index));
-        let Some((dest, id)) = place else { return Ok(()) };
+        let Some((dest, id)) = place else {
+            rule.into_iter().for_each(|index| outcomes.count_rule(index));
+            return Ok(());
+        };
         let stripped = if rule.is_none() { route.stripped() } else { &[] };
-        match self.write_to_record(&mut message, stripped, dest, KeyChoice::Partition(id), &[]) {
-            Ok(Written::Added) => Ok(()),
-            other => self.handle_unwritten(route, message, other),
+        let choice = KeyChoice::Partition(id);
+        let written = self.write_to_record(&mut message, stripped, dest, choice, &[]);
+        let is_added = matches!(written, Ok(Written::Added));
+        if !is_added {
+            message.check_text()?;
         }
+        rule.into_iter().for_each(|index| self.producer.outcomes.count_rule(index));
+        if is_added { Ok(()) } else { self.handle_unwritten(route, message, written) }
     }
 
     /// Appends any message, with all its rules, transforms and admission.
@@ -406,8 +413,8 @@ impl<'a> BatchWriter<'a> {
         if let Err(error) = prepared.route_and_transform(buffers, |_, _| {}) {
             return Ok(self.dead_letter_if_defective(&mut prepared, error)?);
         }
-        let mut result = Ok(());
-        let mut has_message = !prepared.is_empty_split();
+        let mut result = prepared.check_text().map_err(E::from);
+        let mut has_message = result.is_ok() && !prepared.is_empty_split();
         while has_message {
             result = f(self, &mut prepared);
             if let (Some(why), None) = (

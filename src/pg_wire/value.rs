@@ -26,7 +26,7 @@ use super::oid;
 use super::pgoutput::Column;
 
 pub use short::{SHORT, SHORT_JSON, json_short};
-pub use string::json_string;
+pub use string::{json_string, try_json_string};
 
 /// Options for the JSON form of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -136,22 +136,37 @@ impl Form {
 }
 
 /// Appends the JSON of a value in the server's text form. An error leaves `out` as it was.
-#[inline(always)] // with the types of most columns
 pub fn json_from_text(
     out: &mut Vec<u8>,
     form: impl Into<Form>,
     text: &[u8],
     options: ValueOptions,
 ) -> Result<(), ValueError> {
-    let form = form.into();
+    any_from_text(out, form.into(), text, options)
+}
+
+/// Like [`json_from_text`], but never replaces a byte. Returns false and appends nothing if the
+/// value is malformed or has text that is not UTF-8.
+#[inline(always)] // with the types of most columns
+pub fn try_json_from_text(
+    out: &mut Vec<u8>,
+    form: Form,
+    text: &[u8],
+    options: ValueOptions,
+) -> bool {
     match form.codec {
-        Codec::Text | Codec::Uuid => {
-            json_string(out, text);
-            Ok(())
-        }
-        Codec::Jsonb | Codec::Json if json_verbatim(out, text).is_ok() => Ok(()),
-        Codec::Int8 | Codec::Int4 if number::integer_text(out, text).is_ok() => Ok(()),
-        _ => any_from_text(out, form, text, options),
+        Codec::Text
+        | Codec::Uuid
+        | Codec::Date
+        | Codec::Time
+        | Codec::TimeTz
+        | Codec::Interval
+        | Codec::Lsn
+        | Codec::Opaque => try_json_string(out, text),
+        Codec::Jsonb | Codec::Json => json_verbatim(out, text).is_ok(),
+        Codec::Int8 | Codec::Int4 => number::integer_text(out, text).is_ok(),
+        Codec::Array(_) if form.has_invalid_text(Column::Text(text)) => false,
+        _ => any_from_text(out, form, text, options).is_ok(),
     }
 }
 

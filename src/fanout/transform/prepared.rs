@@ -651,6 +651,10 @@ impl<M: SourceMessage> SourceMessage for TransformedMessage<'_, M> {
         self.source_message.payload_defect(error)
     }
 
+    fn check_text(&self) -> Result<(), M::Error> {
+        self.source_message.check_text()
+    }
+
     fn mark_held(&mut self) {
         self.source_message.mark_held();
     }

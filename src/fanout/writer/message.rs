@@ -106,6 +106,12 @@ pub(crate) trait SourceMessage: Columns {
         None
     }
 
+    /// Fails if the message has text that cannot be sent unchanged. Writing the payload finds that
+    /// too, so this is called only where the message would be counted or quoted before then.
+    fn check_text(&self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Called when the message cannot be delivered and is held until an operator acts.
     fn mark_held(&mut self) {}
 }

@@ -36,6 +36,7 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
 use crate::pg_wire::value::{
     SHORT, ValueOptions, json_from_binary, json_from_text, json_least, json_opaque, json_string,
+    try_json_from_text,
 };
 use crate::time::civil_from_days;
 
@@ -66,6 +67,8 @@ pub struct Envelope {
     /// Whether the last payload may lack an unchanged TOAST value. The headers of other rows are
     /// written without a second pass over their columns.
     may_lack_unchanged_value: bool,
+    /// Whether text that is not UTF-8 is an error. Otherwise its invalid bytes become U+FFFD.
+    refuses_invalid_text: bool,
     iggy_connector_format: Option<IggyConnectorFormat>,
     pub(crate) debezium: Option<Box<DebeziumEventWriter>>,
 }
@@ -188,6 +191,13 @@ pub enum EnvelopeError {
         /// The commit LSN of the row's transaction.
         lsn: Lsn,
     },
+    /// A column has text that is not UTF-8, which JSON cannot hold. Even a UTF8 database can have
+    /// such text, because Postgres checks only what clients send.
+    #[error("column {column:?} has bytes that are not in the encoding UTF-8")]
+    InvalidText {
+        /// The column's name.
+        column: String,
+    },
 }
 
 impl Envelope {
@@ -205,6 +215,7 @@ impl Envelope {
             shared_row_parts: SharedRowParts::default(),
             payload_writer: writer,
             may_lack_unchanged_value: false,
+            refuses_invalid_text: false,
             iggy_connector_format: None,
             debezium: None,
         }
@@ -214,6 +225,11 @@ impl Envelope {
     pub(crate) fn with_iggy_connector_format(self, iggy: Option<IggyConnectorFormat>) -> Envelope {
         let writer = if iggy.is_some() { PayloadWriter::Other } else { self.payload_writer };
         Envelope { payload_writer: writer, iggy_connector_format: iggy, ..self }
+    }
+
+    /// Makes text that is not UTF-8 an error, unless that risk `is_accepted`.
+    pub(crate) fn refusing_invalid_text(self, is_accepted: bool) -> Envelope {
+        Envelope { refuses_invalid_text: !is_accepted, ..self }
     }
 
     pub(crate) fn with_debezium(self, debezium: DebeziumEventWriter) -> Envelope {
@@ -237,6 +253,7 @@ impl Envelope {
             return Ok(Rendered::TooLarge { least });
         }
         self.update_shared_parts(row);
+        let start = out.len();
         let odd_values = match self.payload_writer {
             PayloadWriter::Record => self.write_record_payload(out, row, strip),
             PayloadWriter::Flat => self.write_flat_payload(out, row, strip),
@@ -247,6 +264,22 @@ impl Envelope {
                 self.write_debezium_or_iggy(out, row, strip)
             }
         };
+        self.finish_payload(out, start, row, odd_values)
+    }
+
+    /// Keeps the payload that was written from `start` on, unless it has invalid text. The writers
+    /// count such text among the `odd_values`, so a row without any needs no further check.
+    #[inline(always)]
+    fn finish_payload(
+        &self,
+        out: &mut Vec<u8>,
+        start: usize,
+        row: &Row<'_, '_>,
+        odd_values: u32,
+    ) -> Result<Rendered, EnvelopeError> {
+        if odd_values > 0 {
+            self.check_text(row, false).inspect_err(|_| out.truncate(start))?;
+        }
         Ok(Rendered::Payload { odd_values })
     }
 
@@ -311,6 +344,36 @@ impl Envelope {
         if self.may_lack_unchanged_value {
             write_unchanged_headers(out, row);
         }
+    }
+
+    /// Fails if [`Envelope::column_with_invalid_text`] finds a column and such text is refused. It
+    /// scans the whole row, which [`Envelope::render`] makes unnecessary for most rows.
+    #[cold]
+    pub(crate) fn check_text(
+        &self,
+        row: &Row<'_, '_>,
+        writes_key: bool,
+    ) -> Result<(), EnvelopeError> {
+        if self.refuses_invalid_text
+            && let Some(column) = self.column_with_invalid_text(row, writes_key)
+        {
+            return Err(EnvelopeError::InvalidText { column: column.name.clone() });
+        }
+        Ok(())
+    }
+
+    /// Fails if [`Envelope::write_key_array`] would meet invalid text, and such text is refused.
+    pub(crate) fn check_key_text(&self, row: &Row<'_, '_>) -> Result<(), EnvelopeError> {
+        for (index, column) in row.relation.columns.iter().enumerate().filter(|(_, it)| it.key) {
+            if row.column(index).is_some_and(|value| self.refuses_value(column, value)) {
+                return Err(EnvelopeError::InvalidText { column: column.name.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    fn refuses_value(&self, column: &RelationColumn, value: Column<'_>) -> bool {
+        self.refuses_invalid_text && column.form.has_invalid_text(value)
     }
 
     /// The first column whose text is not UTF-8 and would be written as JSON, which cannot hold it.
@@ -446,8 +509,7 @@ impl Envelope {
     ) -> u32 {
         self.may_lack_unchanged_value = row.op == Op::Update;
         let Some(debezium) = &self.debezium else {
-            self.write_iggy_payload(out, row, strip);
-            return 0;
+            return self.write_iggy_payload(out, row, strip);
         };
         debezium.write_row_event(out, row, strip, self.shared_row_parts.is_from_query)
     }
@@ -592,7 +654,7 @@ impl Envelope {
     }
 
     /// Appends a column's name and value as a JSON member. If the value does not match its type's
-    /// format, it appends nothing and returns false.
+    /// format or is not UTF-8, it appends nothing and returns false.
     #[inline(never)]
     fn try_write_text_column(
         &self,
@@ -602,13 +664,15 @@ impl Envelope {
     ) -> bool {
         let start = out.len();
         column.put_key(out);
-        json_from_text(out, column.form, text, self.json_value_options)
-            .map_err(|_| out.truncate(start))
-            .is_ok()
+        let is_written = try_json_from_text(out, column.form, text, self.json_value_options);
+        if !is_written {
+            out.truncate(start);
+        }
+        is_written
     }
 
     /// Appends a value as JSON. One that does not match its type's format is written as a string.
-    /// Returns 1 in that case, and otherwise 0.
+    /// Returns 1 in that case and for invalid text that is refused, and otherwise 0.
     #[inline(never)]
     fn write_json_value(
         &self,
@@ -618,6 +682,9 @@ impl Envelope {
     ) -> u32 {
         match value {
             Column::Text(text) => {
+                if try_json_from_text(out, column.form, text, self.json_value_options) {
+                    return 0;
+                }
                 if json_from_text(out, column.form, text, self.json_value_options).is_err() {
                     json_string(out, text);
                     return 1;
@@ -631,7 +698,7 @@ impl Envelope {
             }
             Column::Null | Column::Unchanged => out.extend_from_slice(b"null"),
         }
-        0
+        u32::from(self.refuses_value(column, value))
     }
 }
 

@@ -80,14 +80,6 @@ impl<'a> Row<'_, 'a> {
         self.ordinal & ORDINAL_FLAG != 0
     }
 
-    /// Whether the row has no byte beyond ASCII, which is the quick proof that its text is UTF-8.
-    /// The length fields are scanned too, so the result can be false for a row of ASCII text.
-    #[inline(always)]
-    pub(crate) fn is_ascii(&self) -> bool {
-        self.new.is_none_or(|new| new.wire().is_ascii())
-            && self.old.is_none_or(|(_, old)| old.wire().is_ascii())
-    }
-
     /// A column's value for routing and payloads. It comes from the new row, or from the old row
     /// for an unchanged TOAST value or a delete. `None` means unknown, which differs from NULL.
     #[inline(always)]

@@ -30,7 +30,7 @@ pub struct RowIds {
     last: Option<Lsn>,
     fields: [u8; 28],
     /// Overrides the formula while a row of a snapshot is appended.
-    pub fixed: Option<u128>,
+    fixed: Option<u128>,
 }
 
 impl RowIds {
@@ -43,14 +43,21 @@ impl RowIds {
     /// 0, which servers take as "none".
     #[inline]
     pub fn id(&mut self, commit_lsn: Lsn, ordinal: u64) -> u128 {
-        if let Some(id) = self.fixed {
-            return id;
-        }
         if self.last != Some(commit_lsn) {
+            if let Some(id) = self.fixed {
+                return id;
+            }
             self.turn_to(commit_lsn);
         }
         self.fields[ORDINAL..].copy_from_slice(&ordinal.to_le_bytes());
         XxHash3_128::oneshot(&self.fields).max(1)
+    }
+
+    /// Gives the following rows this id, or with `None` the id of the formula again.
+    pub fn set_fixed(&mut self, id: Option<u128>) {
+        self.fixed = id;
+        // `RowIds::id` tests `fixed` only when the transaction changes, not for every row.
+        self.last = None;
     }
 
     fn turn_to(&mut self, commit_lsn: Lsn) {

@@ -63,7 +63,6 @@ pub(super) struct PolledRowEncoder {
     has_values: bool,
     read_at: TxHead,
     has_warned: bool,
-    accepts_invalid_text: bool,
 }
 
 impl PolledRowEncoder {
@@ -105,6 +104,7 @@ impl PolledRowEncoder {
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
             })
+            .refusing_invalid_text(plan.accepted_risks.has(Risk::InvalidText))
             .with_iggy_connector_format(
                 written.map(|(_, name)| IggyConnectorFormat::Polled(name.clone())),
             ),
@@ -116,7 +116,6 @@ impl PolledRowEncoder {
             has_values: false,
             read_at: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us: 0 },
             has_warned: false,
-            accepts_invalid_text: plan.accepted_risks.has(Risk::InvalidText),
         })
     }
 
@@ -142,19 +141,19 @@ impl PolledRowEncoder {
             Some(_) => self.build_key_tuple(key)?,
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
-        if !row.is_ascii()
-            && !self.accepts_invalid_text
-            && let Some(column) = self.envelope.column_with_invalid_text(&row, false)
-        {
-            let error = invalid_text_error(&describe(&self.relation, key), &column.name, true);
-            self.tuple.clear();
-            return Err(error);
-        }
         let envelope = &mut self.envelope;
         let ids = self.ids;
         let is_ambiguous = self.is_ambiguous;
-        let message =
-            PolledRowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
+        let message = PolledRowMessage {
+            row: &row,
+            envelope,
+            id,
+            key,
+            ids,
+            versioned,
+            is_ambiguous,
+            is_payload_written: false,
+        };
         let appended = match &self.labels {
             None => write(batch, &self.route, message, unread, deferred),
             Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
@@ -224,6 +223,9 @@ impl PolledRowEncoder {
                 }
                 return Ok(());
             }
+            Err(EnvelopeError::InvalidText { column }) => {
+                return Err(invalid_text_error(&row, &column, true));
+            }
             Err(EnvelopeError::NoColumn { column, .. }) => {
                 format!("payload_column {column:?}: {row} has no such column")
             }
@@ -248,7 +250,10 @@ fn write<M: SourceMessage>(
     match unread {
         None if deferred.is_empty() => batch.append(route, message)?,
         None => return batch.append_unless_deferred(route, message, deferred),
-        Some(size) => batch.refuse_oversized(route, message, size as usize),
+        Some(size) => {
+            message.check_text()?;
+            batch.refuse_oversized(route, message, size as usize);
+        }
     }
     Ok(true)
 }
@@ -320,6 +325,7 @@ struct PolledRowMessage<'r> {
     ids: PolledRowIds,
     versioned: &'r [u8],
     is_ambiguous: bool,
+    is_payload_written: bool,
 }
 
 impl SourceMessage for PolledRowMessage<'_> {
@@ -352,7 +358,16 @@ impl SourceMessage for PolledRowMessage<'_> {
         out: &mut Vec<u8>,
         stripped: &[usize],
     ) -> Result<(), LeftOut<Self::Error>> {
-        Rendered::into_batch_writer_result(self.envelope.render(out, self.row, stripped)).map(drop)
+        Rendered::into_batch_writer_result(self.envelope.render(out, self.row, stripped))?;
+        self.is_payload_written = true;
+        Ok(())
+    }
+
+    fn check_text(&self) -> Result<(), Self::Error> {
+        if self.is_payload_written {
+            return Ok(());
+        }
+        self.envelope.check_text(self.row, false).map_err(Err)
     }
 
     #[inline(always)]
@@ -410,6 +425,7 @@ mod tests {
                 ids,
                 versioned,
                 is_ambiguous: false,
+                is_payload_written: false,
             }
             .position()
         });

@@ -15,6 +15,23 @@ pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
+/// Like [`json_string`], but returns false and appends nothing if the text is not UTF-8.
+#[inline]
+pub fn try_json_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
+    let is_plain = is_plain(text);
+    if !is_plain && std::str::from_utf8(text).is_err() {
+        return false;
+    }
+    out.reserve(text.len().saturating_add(2));
+    out.push(b'"');
+    match is_plain {
+        true => out.extend_from_slice(text),
+        false => escaped(out, text),
+    }
+    out.push(b'"');
+    true
+}
+
 /// Whether the text is ASCII that needs no escaping. Checks whole blocks, with an overlapping last
 /// one.
 #[inline]

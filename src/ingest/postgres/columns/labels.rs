@@ -208,6 +208,10 @@ impl<M: SourceMessage> SourceMessage for MessageWithColumnHeaders<'_, M> {
         self.message.payload_defect(error)
     }
 
+    fn check_text(&self) -> Result<(), M::Error> {
+        self.message.check_text()
+    }
+
     fn mark_held(&mut self) {
         self.message.mark_held();
     }

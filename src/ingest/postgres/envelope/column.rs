@@ -109,6 +109,7 @@ impl Envelope {
         };
         if let Err(expected) = written {
             out.truncate(before);
+            self.check_text(row, false)?;
             let seen = match value {
                 Column::Text(seen) | Column::Binary(seen) => seen,
                 Column::Null | Column::Unchanged => b"",
@@ -124,7 +125,7 @@ impl Envelope {
         if out.len() == before {
             return Ok(Rendered::Nothing(NoPayload::Empty));
         }
-        Ok(Rendered::Payload { odd_values })
+        self.finish_payload(out, before, row, odd_values)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::ingest::postgres::relation::RelationColumn;
 use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::{Column, Tuple};
-use crate::pg_wire::value::{ValueOptions, json_from_text, json_string};
+use crate::pg_wire::value::{ValueOptions, json_string, try_json_from_text, try_json_string};
 
 /// The OID of `text[]`.
 const TEXT_ARRAY_OID: u32 = 1009;
@@ -37,24 +37,32 @@ impl IggyConnectorFormat {
 }
 
 impl Envelope {
-    pub(super) fn write_iggy_payload(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
+    /// Appends the payload. Returns the number of values with invalid text that is refused.
+    pub(super) fn write_iggy_payload(
+        &self,
+        out: &mut Vec<u8>,
+        row: &Row<'_, '_>,
+        strip: &[usize],
+    ) -> u32 {
         out.extend_from_slice(&self.shared_row_parts.payload_prefix);
         let is_nested = !self.options.include_metadata;
         let (before, after) = if is_nested { (r#"{"data":"#, "}") } else { ("", "") };
         out.extend_from_slice(before.as_bytes());
         let old = row.old.map(|(_, old)| old);
-        self.write_iggy_row_object(out, row, row.new.or(old), row.new.is_none(), strip);
+        let mut refused =
+            self.write_iggy_row_object(out, row, row.new.or(old), row.new.is_none(), strip);
         out.extend_from_slice(after.as_bytes());
         out.extend_from_slice(b",\"old_data\":");
         match row.new.and(old) {
-            Some(old) => self.write_iggy_row_object(out, row, Some(old), true, &[]),
+            Some(old) => refused += self.write_iggy_row_object(out, row, Some(old), true, &[]),
             None => out.extend_from_slice(b"null"),
         }
         out.push(b'}');
+        refused
     }
 
     /// Appends a row as a JSON object. NULLs are left out of an old row, which also omits the
-    /// columns outside its key.
+    /// columns outside its key. Returns the number of values with invalid text that is refused.
     fn write_iggy_row_object(
         &self,
         out: &mut Vec<u8>,
@@ -62,8 +70,9 @@ impl Envelope {
         tuple: Option<Tuple<'_>>,
         is_old: bool,
         strip: &[usize],
-    ) {
+    ) -> u32 {
         let start = out.len();
+        let mut refused = 0;
         let values = tuple.iter().flat_map(|tuple| tuple.iter());
         for (index, (value, column)) in values.zip(&row.relation.columns).enumerate() {
             if strip.contains(&index) || is_old && value == Column::Null {
@@ -76,20 +85,22 @@ impl Envelope {
             };
             let is_put = match (value, &self.iggy_connector_format) {
                 (Column::Text(text), _) if self.writes_numeric_as_string(column) => {
-                    write_json_string(out, text)
+                    try_json_string(out, text)
                 }
                 (Column::Text(text), Some(IggyConnectorFormat::Captured)) => {
-                    try_write_captured_value(out, column.type_oid, text)
+                    self.try_write_captured_value(out, column, text)
                 }
                 (Column::Text(text), _) => self.try_write_polled_value(out, column.base_oid, text),
                 _ => false,
             };
             if !is_put {
                 self.write_json_value(out, column, value);
+                refused += u32::from(self.refuses_value(column, value));
             }
         }
         replace_comma_with_bracket(out, start, b'{');
         out.push(b'}');
+        refused
     }
 
     fn writes_numeric_as_string(&self, column: &RelationColumn) -> bool {
@@ -101,45 +112,49 @@ impl Envelope {
     fn try_write_polled_value(&self, out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
         let element = oid::element_of(type_oid);
         let Some(convert) = polled_value_conversion(element.unwrap_or(type_oid)) else {
-            return json_from_text(out, type_oid, text, self.json_value_options).is_ok();
+            return try_json_from_text(out, type_oid.into(), text, self.json_value_options);
         };
         let value = if element.is_some() {
             let mut strings = Vec::new();
-            let parsed =
-                json_from_text(&mut strings, TEXT_ARRAY_OID, text, self.json_value_options).ok();
-            parsed
-                .and_then(|()| serde_json::from_slice(&strings).ok())
+            let form = TEXT_ARRAY_OID.into();
+            try_json_from_text(&mut strings, form, text, self.json_value_options)
+                .then(|| serde_json::from_slice(&strings).ok())
+                .flatten()
                 .and_then(|array| convert_array_elements(array, convert))
         } else {
             str::from_utf8(text).ok().and_then(convert)
         };
         match value {
             Some(value) => serde_json::to_writer(out, &value).is_ok(),
-            None => json_from_text(out, type_oid, text, ValueOptions::default()).is_ok(),
+            None => try_json_from_text(out, type_oid.into(), text, ValueOptions::default()),
         }
     }
-}
 
-fn write_json_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
-    json_string(out, text);
-    true
-}
-
-/// Appends a value of a captured row, or returns false if the caller must write it as in the other
-/// envelopes. A domain is not resolved to its base type, and so becomes a string.
-fn try_write_captured_value(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
-    match type_oid {
-        oid::BOOL | oid::INT2 | oid::INT4 | oid::INT8 | oid::OID => false,
-        oid::FLOAT4 | oid::FLOAT8 | oid::NUMERIC => {
-            let word = str::from_utf8(text).unwrap_or_default();
-            let float = || lossless_float(word).and_then(serde_json::Number::from_f64);
-            match word.parse::<i64>().ok().map(serde_json::Number::from).or_else(float) {
-                Some(number) => serde_json::to_writer(out, &number).is_ok(),
-                None => false,
+    /// Appends a value of a captured row, or returns false if the caller must write it as in the
+    /// other envelopes. A domain is not resolved to its base type, and so becomes a string.
+    fn try_write_captured_value(
+        &self,
+        out: &mut Vec<u8>,
+        column: &RelationColumn,
+        text: &[u8],
+    ) -> bool {
+        match column.type_oid {
+            oid::BOOL | oid::INT2 | oid::INT4 | oid::INT8 | oid::OID => false,
+            oid::FLOAT4 | oid::FLOAT8 | oid::NUMERIC => {
+                let word = str::from_utf8(text).unwrap_or_default();
+                let float = || lossless_float(word).and_then(serde_json::Number::from_f64);
+                match word.parse::<i64>().ok().map(serde_json::Number::from).or_else(float) {
+                    Some(number) => serde_json::to_writer(out, &number).is_ok(),
+                    None => false,
+                }
+            }
+            oid::BIT | oid::VARBIT => try_json_string(out, &[b"B'", text, b"'"].concat()),
+            _ if self.refuses_invalid_text => try_json_string(out, text),
+            _ => {
+                json_string(out, text);
+                true
             }
         }
-        oid::BIT | oid::VARBIT => write_json_string(out, &[b"B'", text, b"'"].concat()),
-        _ => write_json_string(out, text),
     }
 }
 

@@ -558,3 +558,28 @@ fn invalid_text_is_found_where_it_would_be_written_as_json() {
     }
     assert!(!found(EnvelopePlan::Record, &valid, &valid));
 }
+
+#[test]
+fn rendering_refuses_invalid_text_unless_the_risk_is_accepted() {
+    let relations = relations(false);
+    let latin = Column::Text(b"M\xfcller");
+    let new = tuple(&[text("1"), text("ü"), latin, Column::Null, Column::Null]);
+    let case = Case { op: Op::Insert, new: Some(&new), old: None };
+    let iggy = |format| envelope(EnvelopePlan::Record).with_iggy_connector_format(Some(format));
+    let debezium = DebeziumEventWriter::named(("source", "shop"), false);
+    for envelope in [
+        envelope(EnvelopePlan::Record),
+        envelope(EnvelopePlan::Flat),
+        envelope(EnvelopePlan::Record).with_debezium(debezium),
+        iggy(IggyConnectorFormat::Captured),
+        iggy(IggyConnectorFormat::Polled("orders".into())),
+    ] {
+        let mut out = b"before".to_vec();
+        let mut refusing = envelope.clone().refusing_invalid_text(false);
+        let refused = refusing.render(&mut out, &case.row(&relations), &[]);
+        assert_eq!(refused, Err(EnvelopeError::InvalidText { column: "body".into() }));
+        assert_eq!(out, b"before");
+        envelope.refusing_invalid_text(true).render(&mut out, &case.row(&relations), &[]).unwrap();
+        assert!(String::from_utf8(out).unwrap().contains("\"M\u{fffd}ller\""));
+    }
+}

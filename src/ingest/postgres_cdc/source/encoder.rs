@@ -7,6 +7,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use twox_hash::XxHash32;
 
+use super::errors::row_error;
 use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage, keeps_routing_columns};
 use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
@@ -24,7 +25,7 @@ use crate::ingest::postgres::envelope::{
     DebeziumEventWriter, Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload,
     Rendered,
 };
-use crate::ingest::postgres::errors::{invalid_text_error, unroutable};
+use crate::ingest::postgres::errors::unroutable;
 use crate::ingest::postgres::naming;
 use crate::ingest::postgres::relation::{Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
@@ -39,7 +40,6 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, TupleBuilder};
 use crate::statefile::guarded::GuardedTable;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::reason;
 
 /// The most routes that are cached, so that memory stays bounded (invariant I5). The cache is
 /// emptied when it reaches this size.
@@ -67,7 +67,6 @@ pub(super) struct RowEncoder {
     /// Whether the rules place a DELETE by the values of the deleted row.
     routes_deletes_by_old_row: bool,
     pub truncates_every_partition: bool,
-    accepts_invalid_text: bool,
     /// Whether a route was computed since the routing columns were last copied into the checkpoint.
     pub has_new_routes: bool,
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
@@ -105,7 +104,7 @@ impl RowRenderer {
     fn new(options: EnvelopeOptions) -> RowRenderer {
         let ids = RowIds::new(0, Timelines::only(0));
         RowRenderer {
-            envelope: Envelope::new(options),
+            envelope: Envelope::new(options).refusing_invalid_text(false),
             id_generator: ids,
             row_headers: None,
             malformed_value_count: 0,
@@ -155,7 +154,6 @@ impl RowEncoder {
             deletes_moved_rows: false,
             routes_deletes_by_old_row: false,
             truncates_every_partition: false,
-            accepts_invalid_text: false,
             has_new_routes: false,
             unsaved_new_tables: Vec::new(),
             sent_rows: Vec::new(),
@@ -171,20 +169,8 @@ impl RowEncoder {
         self.routes_deletes_by_old_row = plan.routes_deletes_by_old_row();
         self.truncates_every_partition = plan.changes.truncates_every_partition;
         self.schema_routes.use_rules(plan.rules.clone());
-        self.accepts_invalid_text = plan.accepted_risks.has(Risk::InvalidText);
-    }
-
-    /// Even a UTF8 database can hold invalid text, because Postgres checks only what clients send.
-    #[inline(always)]
-    fn refuse_invalid_text(&self, row: &Row<'_, '_>) -> Result<(), SourceError> {
-        if row.is_ascii() || self.accepts_invalid_text {
-            return Ok(());
-        }
-        let RowRenderer { envelope, row_headers, .. } = &self.renderer;
-        let Some(column) = envelope.column_with_invalid_text(row, row_headers.is_some()) else {
-            return Ok(());
-        };
-        Err(invalid_text_error(&describe_row(row), &column.name, row.is_from_table_snapshot()))
+        let is_accepted = plan.accepted_risks.has(Risk::InvalidText);
+        self.renderer.envelope = self.renderer.envelope.clone().refusing_invalid_text(is_accepted);
     }
 
     /// Whether a message or its partition depends on which columns are the row's key.
@@ -294,7 +280,6 @@ impl RowEncoder {
             }
             self.set_current_route(batch, row)?;
         }
-        self.refuse_invalid_text(row)?;
         let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
         self.appender.append(batch, route, row, message, oversized_bytes)
@@ -318,7 +303,9 @@ impl RowEncoder {
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
         self.with_filtered_row(batch, row, |encoder, batch, row, labels| {
-            encoder.refuse_invalid_text(row)?;
+            if encoder.renderer.row_headers.is_some() {
+                encoder.renderer.envelope.check_key_text(row).map_err(|it| row_error(row, it))?;
+            }
             let route = encoder.route_for_row(batch, row)?;
             let pinned = match row.op {
                 Op::Delete => encoder.route_by_values(batch, &route, row, labels),
@@ -471,7 +458,6 @@ impl RowEncoder {
         update: &Row<'_, '_>,
         labels: &HeaderAndIdColumns,
     ) -> Result<(), SourceError> {
-        self.refuse_invalid_text(update)?;
         let route = &self.route_for_row(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
         // Without the old routing values, the old destination is unknown. A warning about such a
@@ -483,6 +469,15 @@ impl RowEncoder {
         }
         let old_route = self.route_by_values(batch, route, &row, labels);
         let new_route = self.route_by_values(batch, route, update, labels);
+        let check = |row: &Row<'_, '_>| {
+            let checked =
+                self.renderer.envelope.check_text(row, self.renderer.row_headers.is_some());
+            checked.map_err(|error| row_error(update, error))
+        };
+        // Invalid text may be the reason why the rules could not place the old row.
+        if self.routes_deletes_by_old_row && old_route.is_none() {
+            check(&row)?;
+        }
         let old_route = old_route.as_ref().unwrap_or(&**route);
         let new_route = new_route.as_ref().unwrap_or(&**route);
         let headers = self.renderer.row_headers.as_ref();
@@ -490,6 +485,9 @@ impl RowEncoder {
         if !batch.update_moves_row((old_route, &row), (new_route, update), has_new_key) {
             return Ok(());
         }
+        // Neither message is appended unless both can be.
+        check(update)?;
+        check(&row)?;
         self.report_move_without_value(batch, update);
         if let Err(declined) = batch.append(old_route, self.renderer.message(&row, labels, true)) {
             // Ignore an old value that does not fit `payload_format`. It was never sent, and must
@@ -634,6 +632,9 @@ impl RowAppender {
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
         if let Some(size) = oversized_bytes {
+            if let Err(Err(error)) = message.check_text() {
+                return Err(row_error(row, error));
+            }
             batch.refuse_oversized(route, message, size as usize);
         } else if let Err(declined) = batch.append(route, message) {
             self.handle_missing_payload(batch, row, declined)?;
@@ -653,8 +654,7 @@ impl RowAppender {
         row: &Row<'_, '_>,
         declined: Result<NoPayload, EnvelopeError>,
     ) -> Result<(), SourceError> {
-        let why = declined
-            .map_err(|error| SourceError::BadMessage(reason::PAYLOAD_COLUMN, error.to_string()))?;
+        let why = declined.map_err(|error| row_error(row, error))?;
         self.rows_without_payload += 1;
         // Deleting rows from an outbox table is normal, so a DELETE without a payload does not
         // count as dropped.
@@ -795,6 +795,13 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
 
     fn payload_defect(&self, error: &Self::Error) -> Option<PayloadDefect> {
         self.renderer.envelope.payload_defect(self.row, error)
+    }
+
+    fn check_text(&self) -> Result<(), Self::Error> {
+        if self.is_payload_written {
+            return Ok(());
+        }
+        self.renderer.envelope.check_text(self.row, false).map_err(Err)
     }
 
     fn mark_held(&mut self) {

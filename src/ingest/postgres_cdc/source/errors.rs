@@ -1,8 +1,11 @@
 //! Maps the errors of Postgres and of its replication stream to the feed's policy: retry, or stop.
 
-use crate::ingest::postgres::errors::refused;
+use super::encoder::describe_row;
+use crate::ingest::postgres::envelope::EnvelopeError;
+use crate::ingest::postgres::errors::{invalid_text_error, refused};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::relation::RelationError;
+use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
 use crate::ingest::postgres_cdc::setup::{Poison, of_encoding_error, of_lasting_error};
@@ -16,6 +19,17 @@ use crate::status::reason::{self, Reason};
 fn unreadable_transaction_error(finding: &Finding) -> SourceError {
     let reason = Reason { code: finding.code, ..reason::CAPTURE_REFUSED };
     SourceError::of(SourceError::BadMessage, finding.problem(reason))
+}
+
+/// The error for a row that the envelope cannot write.
+#[cold]
+pub(super) fn row_error(row: &Row<'_, '_>, error: EnvelopeError) -> SourceError {
+    match error {
+        EnvelopeError::InvalidText { column } => {
+            invalid_text_error(&describe_row(row), &column, row.is_from_table_snapshot())
+        }
+        other => SourceError::BadMessage(reason::PAYLOAD_COLUMN, other.to_string()),
+    }
 }
 
 /// Classifies the errors of the replication stream. An error that keeps recurring at the same

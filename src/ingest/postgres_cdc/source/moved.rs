@@ -88,6 +88,10 @@ impl<'r, 's, 'a> SourceMessage for MarkedRowMessage<'r, 's, 'a> {
         self.message.payload_defect(error).filter(|_| !self.is_moved)
     }
 
+    fn check_text(&self) -> Result<(), Self::Error> {
+        self.message.check_text()
+    }
+
     fn mark_held(&mut self) {
         self.message.mark_held();
     }

@@ -306,7 +306,7 @@ impl SnapshotChunk {
             let (position, others) = wire.split_at(wire.len() - values.wire_len());
             match window.validate(if rows.is_keyless { others } else { key }) {
                 Verdict::Send => {
-                    encoder.ids().fixed = id_seed.map(|seed| snapshot_row_id(seed, wire));
+                    encoder.ids().set_fixed(id_seed.map(|seed| snapshot_row_id(seed, wire)));
                     let number = (self.head, self.count | ORDINAL_FLAG);
                     let sink = (&mut cx.batch, &mut *encoder);
                     result = rows.append(sink, (key, values), number, oversized_bytes);
@@ -339,7 +339,7 @@ impl SnapshotChunk {
         if last_position.is_some() {
             self.first_row_at.get_or_insert(cx.now.mono);
         }
-        encoder.ids().fixed = None;
+        encoder.ids().set_fixed(None);
         encoder.appender.last_appended_row = last_change;
         rows.tuple.clear();
         result
