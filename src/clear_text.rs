@@ -2,6 +2,7 @@
 //!
 //! The reader of the configuration gives each client a [`CredentialGuard`], and applies it to the
 //! literal addresses. The client applies it to the addresses of a host name, before it connects.
+//! A listener has a guard too, and applies it to both ends of each connection that it accepts.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +14,7 @@ pub(crate) const CODE: &str = "clear_text_credentials";
 pub(crate) const HARM: &str = "the credentials would travel in clear text to an address that is \
                                neither loopback nor private, so anyone on the path could read them";
 
-/// The addresses to which a client may connect.
+/// The addresses to which a client may connect, or over which a listener takes credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CredentialGuard {
     /// The client has TLS or no credentials, or the operator has accepted the risk.

@@ -6,6 +6,7 @@
 //! cannot block a liveness probe. If all connections await responses, the new one gets 503.
 
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ use super::history::{FlowHistory, keep_sampling};
 use super::routes::{HandlerState, router};
 use super::status_cache::StatusCache;
 use super::tls::ServerCertificate;
+use crate::clear_text::CredentialGuard;
 use crate::config::{AdminPlan, Listen};
 use crate::net::server_tls::log_failed_handshake;
 use crate::os::mailbox::ChannelSender;
@@ -118,18 +120,19 @@ pub fn start(
     let sampling = keep_sampling(cache.clone(), history.clone());
     let shared =
         HandlerState { cache, history, orders, token: plan.token.clone(), is_exposed, runtime };
-    serve(bound, certificate, router(shared), sampling)
+    serve(bound, certificate, plan.guard.clone(), router(shared), sampling)
 }
 
 /// Serves other routes than a daemon's, in plain HTTP and within the same limits.
 pub(super) fn start_routes(listen: &Listen, routes: Router) -> io::Result<AdminServer> {
-    serve(BoundSocket::bind(listen)?, None, routes, async {})
+    serve(BoundSocket::bind(listen)?, None, CredentialGuard::AnyAddress, routes, async {})
 }
 
 /// `background` runs on the same thread, for as long as the server does.
 fn serve(
     bound: BoundSocket,
     certificate: Option<ServerCertificate>,
+    guard: CredentialGuard,
     routes: Router,
     background: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<AdminServer> {
@@ -144,7 +147,7 @@ fn serve(
     let serve = move || {
         runtime.block_on(async move {
             tokio::spawn(background);
-            tokio::spawn(accept_all(listener, certificate, routes));
+            tokio::spawn(accept_all(listener, certificate, guard, routes));
             // Ends when the sender is dropped; the runtime then drops every connection.
             let _ = stopped.await;
         });
@@ -220,6 +223,7 @@ type RouterService = TowerToHyperService<Router>;
 async fn accept_all(
     listener: AdminListener,
     mut certificate: Option<ServerCertificate>,
+    guard: CredentialGuard,
     router: Router,
 ) {
     let service = TowerToHyperService::new(router);
@@ -227,8 +231,8 @@ async fn accept_all(
     let mut failures: u64 = 0;
     loop {
         let accepted = match &listener {
-            AdminListener::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
-                let service = service.clone();
+            AdminListener::Tcp(listener) => listener.accept().await.and_then(|(socket, peer)| {
+                let service = guarded(&service, &guard, socket.local_addr()?, peer);
                 match (places.make_room(), certificate.as_mut().map(ServerCertificate::acceptor)) {
                     (true, Some(tls)) => {
                         places.take(|asked| serve_tls(socket, tls, service, asked))
@@ -238,6 +242,7 @@ async fn accept_all(
                     (false, Some(_)) => {}
                     (false, None) => refuse(socket.into_std()),
                 }
+                Ok(())
             }),
             AdminListener::Unix(listener) => {
                 listener.accept().await.map(|(socket, _)| match places.make_room() {
@@ -261,6 +266,24 @@ async fn accept_all(
             }
         }
     }
+}
+
+/// The service for one connection. If `guard` refuses either end, no request reaches a route.
+fn guarded(
+    service: &RouterService,
+    guard: &CredentialGuard,
+    local: SocketAddr,
+    peer: SocketAddr,
+) -> RouterService {
+    let Err(refusal) = guard.check(&[local, peer]) else { return service.clone() };
+    tracing::warn!(peer = %peer.ip(), "the admin interface refused a connection: {refusal}");
+    refusing(StatusCode::FORBIDDEN, &refusal.to_string())
+}
+
+/// Answers every request with this error.
+fn refusing(status: StatusCode, error: &str) -> RouterService {
+    let reply = (status, axum::Json(serde_json::json!({ "error": error })));
+    TowerToHyperService::new(Router::new().fallback(move || std::future::ready(reply.clone())))
 }
 
 /// The open connections, in order of arrival.
@@ -310,10 +333,7 @@ async fn serve_tls(
         return;
     };
     if first != [TLS_HANDSHAKE] {
-        let refusal = || async {
-            (StatusCode::BAD_REQUEST, axum::Json(serde_json::json!({ "error": NEEDS_TLS })))
-        };
-        let service = TowerToHyperService::new(Router::new().fallback(refusal));
+        let service = refusing(StatusCode::BAD_REQUEST, NEEDS_TLS);
         return serve_one(socket, service, asked).await;
     }
     let peer = socket.peer_addr().ok().map(|address| address.ip());
@@ -357,7 +377,6 @@ fn refuse<S: Write>(socket: io::Result<S>) {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::net::SocketAddr;
     use std::time::Instant;
 
     use super::super::fixture::{capture, condition, finding, info, info_of, running, shard};
@@ -370,7 +389,29 @@ mod tests {
 
     fn plan(listen: &str, token: Option<&str>) -> AdminPlan {
         let listen = Listen::Tcp(listen.parse().unwrap());
-        AdminPlan { listen, token: token.map(AdminToken::new), tls: None }
+        AdminPlan {
+            listen,
+            token: token.map(AdminToken::new),
+            tls: None,
+            guard: CredentialGuard::AnyAddress,
+        }
+    }
+
+    #[test]
+    fn a_connection_with_a_public_end_reaches_no_route() {
+        let routes = refusing(StatusCode::NOT_FOUND, "no such route");
+        let guard = CredentialGuard::PrivateOnly { advice: "use TLS".to_owned() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        for (local, peer, status) in [
+            ("10.0.0.1:1", "10.0.0.2:1", StatusCode::NOT_FOUND),
+            ("192.0.2.1:1", "10.0.0.2:1", StatusCode::FORBIDDEN),
+            ("10.0.0.1:1", "192.0.2.1:1", StatusCode::FORBIDDEN),
+        ] {
+            let service = guarded(&routes, &guard, local.parse().unwrap(), peer.parse().unwrap());
+            let request = axum::http::Request::new(axum::body::Body::empty());
+            let reply = runtime.block_on(hyper::service::Service::call(&service, request));
+            assert_eq!(reply.unwrap().status(), status, "{local} {peer}");
+        }
     }
 
     fn serve() -> (AdminServer, StatusCache) {
@@ -674,7 +715,12 @@ mod tests {
     fn a_socket_file_serves_its_owner_and_replaces_only_a_dead_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");
-        let plan = AdminPlan { listen: Listen::Unix(path.clone()), token: None, tls: None };
+        let plan = AdminPlan {
+            listen: Listen::Unix(path.clone()),
+            token: None,
+            tls: None,
+            guard: CredentialGuard::AnyAddress,
+        };
         let dead = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let in_use = BoundSocket::bind(&plan.listen).err().expect("somebody listens there");
         assert_eq!(in_use.kind(), io::ErrorKind::AddrInUse);
@@ -803,7 +849,12 @@ mod tests {
     #[test]
     fn dropping_the_server_frees_the_address_at_once() {
         let (server, cache) = serve();
-        let again = AdminPlan { listen: server.address().clone(), token: None, tls: None };
+        let again = AdminPlan {
+            listen: server.address().clone(),
+            token: None,
+            tls: None,
+            guard: CredentialGuard::AnyAddress,
+        };
         let _held_open = dial(&server);
         drop(server);
         let (post, ..) = mailbox(1).unwrap();
@@ -814,7 +865,12 @@ mod tests {
     #[test]
     fn a_taken_address_is_explained() {
         let (server, cache) = serve();
-        let taken = AdminPlan { listen: server.address().clone(), token: None, tls: None };
+        let taken = AdminPlan {
+            listen: server.address().clone(),
+            token: None,
+            tls: None,
+            guard: CredentialGuard::AnyAddress,
+        };
         let (post, ..) = mailbox(1).unwrap();
         let error = start(&taken, cache, post).expect_err("two cannot listen");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);

@@ -13,7 +13,7 @@ use super::error::ConfigErrors;
 use super::http::listener::{self, TlsFiles};
 use super::plan::AdminPlan;
 use super::reader::{Document, Section, short, words};
-use super::risk::refuse_public_listener;
+use super::risk::guard_listener;
 use crate::secret::Secret;
 
 const LISTEN_EXPECTED: &str =
@@ -118,8 +118,8 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
         );
         return None;
     }
-    refuse_public_listener(&section, &listen.to_string(), !section.has("tls"));
-    Some(AdminPlan { listen, token, tls })
+    let guard = guard_listener(&section, &listen.to_string(), !section.has("tls"));
+    Some(AdminPlan { listen, token, tls, guard })
 }
 
 /// `[admin.tls]`.

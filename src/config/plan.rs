@@ -18,6 +18,7 @@ use super::iggy_connectors::{self, RefusedSource};
 use super::routed::RoutedPlan;
 use super::selection::Selection;
 use crate::batch::{SourceKey, TopicName};
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 use crate::time::Timestamp;
 
@@ -161,6 +162,8 @@ pub(crate) struct AdminPlan {
     pub token: Option<AdminToken>,
     /// `None` if it serves plain HTTP.
     pub tls: Option<super::http::listener::TlsFiles>,
+    /// The addresses over which it answers requests.
+    pub guard: CredentialGuard,
 }
 
 /// `[clusters.<key>]`.

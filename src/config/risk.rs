@@ -111,10 +111,10 @@ impl Risk {
 
 /// The risks that a source, a cluster, `[admin]` or `[coordination]` accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AcceptedRisks(BTreeSet<Risk>);
+pub struct AcceptedRisks(BTreeSet<Risk>);
 
 impl AcceptedRisks {
-    pub fn read(section: &Section<'_>) -> AcceptedRisks {
+    pub(crate) fn read(section: &Section<'_>) -> AcceptedRisks {
         section.record_default(KEY, Vec::<String>::new());
         let mut accepted = BTreeSet::new();
         for (_, text) in section.texts(KEY, "write it as [\"code\"]").unwrap_or_default() {
@@ -128,12 +128,12 @@ impl AcceptedRisks {
         AcceptedRisks(accepted)
     }
 
-    pub fn has(&self, risk: Risk) -> bool {
+    pub(crate) fn has(&self, risk: Risk) -> bool {
         self.0.contains(&risk)
     }
 
     /// The line that accepts these risks and `risk`.
-    pub fn line_with(&self, risk: Risk) -> String {
+    pub(crate) fn line_with(&self, risk: Risk) -> String {
         let mut risks = self.0.clone();
         risks.insert(risk);
         let codes = Vec::from_iter(risks.into_iter().map(Risk::code));
@@ -142,7 +142,7 @@ impl AcceptedRisks {
 
     /// The advice for a risk that the file alone shows: the remedy, and then the accepting line in
     /// the table `source`, or the flag that stands for it.
-    pub fn advice(risk: Risk, remedy: &str, source: &Section<'_>) -> String {
+    pub(crate) fn advice(risk: Risk, remedy: &str, source: &Section<'_>) -> String {
         let code = risk.code();
         if source.has_risk_flag() {
             return format!("{remedy}; or accept the risk with --accept-risk {code}");
@@ -151,7 +151,7 @@ impl AcceptedRisks {
     }
 
     /// The guard for a client of the table `owner`, which has accepted these risks.
-    pub fn credential_guard(
+    pub(crate) fn credential_guard(
         &self,
         sends_clear_text: bool,
         remedy: &str,
@@ -178,12 +178,17 @@ pub(super) fn refuse_public_literals(
     }
 }
 
-/// Refuses a listener of the table `owner` that would receive credentials in clear text at a public
-/// IP address.
-pub(super) fn refuse_public_listener(owner: &Section<'_>, address: &str, is_clear_text: bool) {
+/// The guard for the connections of a listener of the table `owner`. If `address` is itself a
+/// public IP address that the guard does not allow, the listener is refused.
+pub(super) fn guard_listener(
+    owner: &Section<'_>,
+    address: &str,
+    is_clear_text: bool,
+) -> CredentialGuard {
     let remedy = "set cert_file and key_file in tls, or listen on a private address";
     let guard = AcceptedRisks::read(owner).credential_guard(is_clear_text, remedy, owner);
     refuse_public_literals(owner, "listen", &guard, &[address]);
+    guard
 }
 
 #[cfg(test)]

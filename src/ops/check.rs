@@ -16,10 +16,9 @@ use super::route_mapping;
 use super::state::saved::{Location, SavedState};
 use super::statedir::{self, StateDirError};
 use crate::batch::{FeedId, TopicName};
-use crate::config::http::HttpPlan;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{
-    Abi, Assertion, Config, ConfigError, Listen, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
+    Abi, Assertion, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
 };
 use crate::control;
 use crate::control::saved::{refuse_routed_entries, routed_start};
@@ -84,9 +83,7 @@ pub(crate) fn check_servers(plan: &Config, files: &StateFiles) -> Vec<Finding> {
 
 /// Checks only what does not depend on the machine that will run the configuration.
 pub(crate) fn check_file(plan: &Config) -> CheckResult {
-    let mut findings = plan_findings(plan);
-    findings.extend(admin_exposure(plan));
-    findings.extend(by_address(plan).flatten().filter_map(|source| exposure(source)));
+    let findings = plan_findings(plan);
     CheckResult { findings: advise_and_sort(findings, &Advisor::new(plan)), sizing: None }
 }
 
@@ -343,8 +340,8 @@ fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
 /// What would refuse a start, and what exposes a source. `running`: a daemon holds the state
 /// directory, and therefore the addresses.
 fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(admin_exposure(config));
-    findings.extend(config.admin_tls().and_then(|files| unusable(files, "admin")));
+    let mut findings =
+        Vec::from_iter(config.admin_tls().and_then(|files| unusable(files, "admin")));
     for sources in by_address(config) {
         let key = &sources[0].key;
         let listener = &sources[0].listener;
@@ -359,7 +356,6 @@ fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
             let advice = "free that address or set another listen";
             findings.push(Finding::new(Class::Config, subject, seen, expected, advice));
         }
-        findings.extend(sources.iter().filter_map(|plan| exposure(plan)));
     }
     findings
 }
@@ -369,57 +365,4 @@ fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
     let expected = "a certificate chain and its private key, in PEM files";
     let advice = "correct cert_file and key_file, and let this user read them";
     Some(Finding::new(Class::Config, format!("{table}.tls"), seen, expected, advice))
-}
-
-/// Off loopback, the admin interface has a token or a key. The reader of the configuration refuses
-/// a public address, but cannot judge a wildcard.
-fn admin_exposure(config: &Config) -> Option<Finding> {
-    if config.admin_tls().is_some() {
-        return None;
-    }
-    let listen = match &config.admin.as_ref()?.listen {
-        Listen::Tcp(address) if address.ip().is_unspecified() => address,
-        _ => return None,
-    };
-    let table = if config.is_translated() { "[http.tls]" } else { "[admin.tls]" };
-    let seen = format!("without TLS on {listen}, the token crosses the network in clear text");
-    let expected = "TLS on an address other than loopback";
-    let advice = format!("set cert_file and key_file in {table}, or listen on loopback");
-    Some(Finding::new(Class::Warning, "admin.listen", seen, expected, advice))
-}
-
-fn exposure(plan: &HttpPlan) -> Option<Finding> {
-    let listener = &plan.listener;
-    if !listener.address.is_open_ended() || listener.tls.is_some() || plan.path.is_none() {
-        return None;
-    }
-    let (key, seen) = match (&plan.token, &plan.basic_auth) {
-        (Some(_), _) => ("token", "without tls, the token crosses the network in clear text"),
-        (None, Some(_)) => {
-            ("basic_auth", "without tls, the password crosses the network in clear text")
-        }
-        (None, None) => return None,
-    };
-    let advice = "if a public network reaches this machine, set cert_file and key_file in tls, or \
-                  listen on a private address";
-    Some(Finding::new(Class::Warning, format!("sources.{}.{key}", plan.key), seen, "", advice))
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::config::{Config, SystemSecrets};
-
-    #[test]
-    fn a_password_without_tls_is_warned_of_on_a_wildcard_address() {
-        for (host, is_exposed) in [("0.0.0.0", true), ("127.0.0.1", false), ("10.0.0.1", false)] {
-            let text = format!(
-                "[daemon]\nstate_dir = '/s'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n\
-                 [sources.x]\nkind = 'http'\nto = 'w'\nstream = 's'\ntopic = 't'\n\
-                 listen = '{host}:8100'\nbasic_auth = {{ username = 'u', password = 'p' }}"
-            );
-            let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
-            let finding = super::exposure(config.routed[0].http().unwrap());
-            assert_eq!(finding.is_some(), is_exposed, "{host}");
-        }
-    }
 }

@@ -91,18 +91,19 @@ fn tls_to_a_plain_port_is_explained() {
 
 /// Nothing here listens or connects.
 #[test]
-fn check_warns_of_a_token_in_clear_text_and_refuses_tls_on_a_unix_socket() {
+fn check_refuses_a_token_in_clear_text_on_a_public_address_and_tls_on_a_unix_socket() {
     let home = Home::new();
     issue(&home, "127.0.0.1", "ca");
-    for (listen, more, code, warns) in [
-        ("0.0.0.0:8099", String::new(), 0, true),
+    for (listen, more, code, is_exposed) in [
+        ("192.0.2.1:8099", String::new(), 2, true),
+        ("0.0.0.0:8099", String::new(), 0, false),
         ("0.0.0.0:8099", tls(&home), 0, false),
         ("127.0.0.1:8099", String::new(), 0, false),
         ("unix:/run/admin", tls(&home), 2, false),
     ] {
         configure(&home, "down.invalid:1", &format!("listen = {listen:?}\n{more}"));
         let (seen, said) = run(&home, "check --offline --config CONFIG");
-        assert_eq!((seen, said.contains("in clear text")), (code, warns), "{said}");
+        assert_eq!((seen, said.contains("in clear text")), (code, is_exposed), "{said}");
     }
 }
 

@@ -17,8 +17,9 @@ use self::listener::ListenerPlan;
 use self::signature::SignaturePlan;
 use super::{SourcePlan, SourceTable, delivery};
 use crate::batch::SourceKey;
+use crate::clear_text::CredentialGuard;
 use crate::config::reader::{ExpandedText, Section, short, words};
-use crate::config::risk::refuse_public_listener;
+use crate::config::risk::guard_listener;
 use crate::config::routing::read_payload_routing;
 use crate::config::{AdminToken, DeliveryPlan};
 use crate::secret::Secret;
@@ -38,6 +39,8 @@ pub(crate) struct HttpPlan {
     /// The key in `[sources.<key>]`.
     pub key: SourceKey,
     pub listener: ListenerPlan,
+    /// The addresses over which the source takes requests.
+    pub guard: CredentialGuard,
     /// Compared byte for byte with the path of a request. `token` and `signature` guard only this.
     pub path: Option<String>,
     pub endpoints: EndpointEntries,
@@ -79,12 +82,11 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let iggy_api = section.boolean_or("iggy_api", false);
     let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));
     check_authentication(section, has_path);
-    if let Some(listener) = &listener {
-        // A signature keeps its secret, whereas the path of an endpoint is one.
-        let gets_secrets = ["token", "basic_auth", "endpoints"].iter().any(|key| section.has(key));
-        let is_clear_text = gets_secrets && !section.has("tls");
-        refuse_public_listener(section, &listener.address.to_string(), is_clear_text);
-    }
+    // A signature keeps its secret, whereas the path of an endpoint is one.
+    let gets_secrets = ["token", "basic_auth", "endpoints"].iter().any(|key| section.has(key));
+    let is_clear_text = gets_secrets && !section.has("tls");
+    let guard =
+        listener.as_ref().map(|it| guard_listener(section, &it.address.to_string(), is_clear_text));
     for key in GUARDS.into_iter().filter(|key| !has_path && section.has(key)) {
         let advice = "set path, or give each endpoint its auth_type and auth_secret";
         section.warn(key, words("it guards only path, which is not set", "a path", advice));
@@ -117,6 +119,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         instance_name: read_instance_name(section, table.key),
         path: if has_path { Some(read_path(section)?) } else { None },
         listener: listener?,
+        guard: guard?,
     };
     Some((DeliveryPlan { has_forms: true, ..delivery? }, SourcePlan::Http(Arc::new(plan))))
 }

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -71,6 +71,8 @@ pub(super) enum ListenerMessage {
 #[derive(Clone, Copy)]
 struct RemotePeer {
     address: IpAddr,
+    /// The local and the remote address.
+    ends: [SocketAddr; 2],
     /// The connection is beyond `max_connections`.
     is_surplus: bool,
 }
@@ -138,12 +140,13 @@ impl WebhookServer {
     async fn accept_all(self: Rc<Self>, socket: TcpListener) {
         let surplus = ConnectionPool::new(MAX_SURPLUS_CONNECTIONS);
         loop {
-            match socket.accept().await {
-                Ok((stream, from)) => {
+            let accepted = socket.accept().await;
+            match accepted.and_then(|(stream, from)| Ok((stream.local_addr()?, from, stream))) {
+                Ok((local, from, stream)) => {
                     let is_surplus = !self.connections.make_room() && surplus.make_room();
                     let pool = if is_surplus { &surplus } else { &self.connections };
                     let connection = Rc::new(WebhookConnection::new(&self.plan));
-                    let peer = RemotePeer { address: from.ip(), is_surplus };
+                    let peer = RemotePeer { address: from.ip(), ends: [local, from], is_surplus };
                     let serve = self.clone().serve(stream, connection.clone(), peer);
                     pool.spawn(connection, serve);
                 }
@@ -245,6 +248,9 @@ impl WebhookServer {
             (Some(health), _) => Ok(health),
             (_, Err(rejection)) => Err(rejection),
             _ if peer.is_surplus => Err(Rejection::unavailable("max_connections is reached")),
+            (_, Ok(endpoint)) if let Err(refusal) = endpoint.plan.guard.check(&peer.ends) => {
+                Err(Rejection::ClearText(refusal.to_string()))
+            }
             (_, Ok(endpoint)) => {
                 let listener = (&self.pending, &self.paths);
                 endpoint.deliver((head, peer.address), &mut unread, connection, listener).await

@@ -63,14 +63,6 @@ impl ListenAddress {
         is_name.then_some(ListenAddress::Name(host, port))
     }
 
-    /// Whether the file leaves open which networks can connect, as a name or a wildcard does.
-    pub fn is_open_ended(&self) -> bool {
-        match self {
-            ListenAddress::Ip(address) => address.ip().is_unspecified(),
-            ListenAddress::Name(..) => true,
-        }
-    }
-
     /// Whether the kernel refuses to bind both. `[::]` includes the IPv4 addresses.
     fn overlaps(&self, other: &ListenAddress) -> bool {
         let (ListenAddress::Ip(one), ListenAddress::Ip(other)) = (self, other) else {

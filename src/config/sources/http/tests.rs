@@ -54,13 +54,19 @@ fn a_source_needs_a_secret_or_the_explicit_permission_on_every_address() {
 }
 
 #[test]
-fn a_wildcard_or_a_name_other_than_localhost_is_open_ended() {
-    let is_open = |host: &str| {
-        let keys = format!("listen = \"{host}:8100\"\ntoken = \"t\"");
-        parse(&[&keys]).unwrap().listener.address.is_open_ended()
+fn secrets_without_tls_are_taken_only_over_private_addresses() {
+    let allows = |keys: &str, ends: [&str; 2]| {
+        let plan = parse(&[&format!("listen = '0.0.0.0:8100'\n{keys}")]).unwrap();
+        plan.guard.check(&ends.map(|end| end.parse().unwrap())).is_ok()
     };
-    assert!(!["127.0.0.2", "[::1]", "10.0.0.1", "LocalHost"].into_iter().any(is_open));
-    assert!(["0.0.0.0", "[::]", "localhost.example"].into_iter().all(is_open));
+    let public = ["192.0.2.1:8100", "10.0.0.2:1"];
+    for keys in ["token = 't'", "basic_auth = { username = 'u', password = 'p' }"] {
+        assert!(allows(keys, ["10.0.0.1:8100", "10.0.0.2:1"]), "{keys}");
+        assert!(!allows(keys, ["10.0.0.1:8100", "192.0.2.1:1"]), "{keys}");
+        assert!(!allows(keys, public), "{keys}");
+    }
+    assert!(allows("token = 't'\naccept_risks = ['clear_text_credentials']", public));
+    assert!(allows("signature = { scheme = 'github', secret = 's' }", public));
 }
 
 #[test]
