@@ -61,6 +61,19 @@ pub(crate) struct CaptureSettings {
     pub lease: Option<std::time::Duration>,
 }
 
+impl CaptureSettings {
+    /// A table is read in chunks, and only its UPDATE delivers a row that moves into a chunk that
+    /// was already read. The rows of an outbox are events, which keep their keys.
+    pub fn snapshots_miss_moves(&self) -> bool {
+        !self.operations.update && !matches!(self.envelope, EnvelopePlan::Column { .. })
+    }
+
+    /// Whether snapshots could miss rows, and the source has not accepted that.
+    pub fn refuses_snapshots(&self) -> bool {
+        self.snapshots_miss_moves() && !self.accepted_risks.has(super::Risk::SnapshotWithoutUpdates)
+    }
+}
+
 /// How upstream retains data that was read. It follows from the kind of source and cannot be
 /// configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

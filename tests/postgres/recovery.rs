@@ -195,6 +195,23 @@ fn a_requested_snapshot_without_updates_is_refused() {
 }
 
 #[test]
+fn a_saved_snapshot_waits_when_its_risk_is_no_longer_accepted() {
+    let accept = "accept_risks = ['snapshot_without_updates']";
+    let stage = stage("postgres_cdc", &format!("capture_operations = ['INSERT']\n{accept}"));
+    let daemon = stage.streaming();
+    let file = stage.home.config_file();
+    let config = file.display().to_string();
+    // The unknown column keeps the request in the queue.
+    let request = ["snapshot", "shop", "--table", "orders", "--where", "x", "--config", &config];
+    stage.home.run(&request);
+    daemon.says("is blocked");
+    daemon.stop();
+    let text = std::fs::read_to_string(&file).expect("the configuration");
+    std::fs::write(&file, text.replace(accept, "")).expect("a written configuration");
+    Daemon::start_written(&stage.home, &[]).says("is blocked: snapshot_without_updates");
+}
+
+#[test]
 fn an_accepted_snapshot_without_updates_warns_in_the_log() {
     let keys = "snapshot = 'initial'\ncapture_operations = ['INSERT']\n\
                 accept_risks = ['snapshot_without_updates']";

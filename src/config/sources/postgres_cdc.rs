@@ -31,10 +31,6 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
     let has_initial_snapshot = policy(section, "snapshot", &[("never", false), ("initial", true)]);
-    let is_outbox = section.has("payload_column");
-    if has_initial_snapshot && !is_outbox && operations.is_some_and(|it| !it.update) {
-        refuse_snapshot_without_updates(section);
-    }
     let max_repair_bytes = read_max_repair_bytes(section, has_initial_snapshot);
     let keeps_removed_partitions =
         policy(section, "on_partition_removed", &[("repair", false), ("keep_rows", true)]);
@@ -85,20 +81,18 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         message_prefixes,
         lease: None,
     };
+    if has_initial_snapshot && capture.refuses_snapshots() {
+        refuse_snapshot_without_updates(section);
+    }
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
 }
 
-/// A table is read in chunks, so only its UPDATE delivers a row that moves into an earlier chunk.
 fn refuse_snapshot_without_updates(section: &Section<'_>) {
-    let risk = Risk::SnapshotWithoutUpdates;
-    if AcceptedRisks::read(section).has(risk) {
-        return;
-    }
     let seen = "capture_operations lacks UPDATE, so a snapshot misses a row whose key is changed \
                 meanwhile, or any updated row of a table without a key";
     let remedy = "give each table a replica identity, and then add UPDATE to capture_operations \
                   and to the publication";
-    let advice = AcceptedRisks::advice(risk, remedy, section);
+    let advice = AcceptedRisks::advice(Risk::SnapshotWithoutUpdates, remedy, section);
     section.fail("snapshot", words(seen, "a capture of UPDATE", advice));
 }
 

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use super::fix::Fix;
-use crate::config::{Risk, TableName};
+use crate::config::{AcceptedRisks, Risk, TableName};
 use crate::pg_wire::ServerError;
 use crate::status::advice::sql_name;
 use crate::status::problem::{Problem, TO_DO};
@@ -69,6 +69,21 @@ impl Finding {
         fix: impl Into<Fix>,
     ) -> Finding {
         Finding::new(Level::Refusal, code, found, wanted, fix)
+    }
+
+    /// The finding for a risk. It is a refusal, or only a warning if the risk is `accepted`.
+    pub(crate) fn of_risk(
+        risk: Risk,
+        accepted: &AcceptedRisks,
+        found: impl Into<String>,
+        wanted: impl Into<String>,
+        fix: impl Into<Fix>,
+    ) -> Finding {
+        let fix: Fix = fix.into();
+        if accepted.has(risk) {
+            return Finding::new(Level::Warning, risk.code(), found, wanted, fix);
+        }
+        Finding::refusal(risk.code(), found, wanted, fix.or(Fix::setting(risk.acceptance())))
     }
 
     /// Whether it refuses a set-up that would lose, falsify or leak data. Some of those cannot be

@@ -4,7 +4,7 @@
 //! another publication could shift the ids of the rows that are sent again.
 
 use crate::config::{CaptureSettings, Decoder, Risk};
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
 use crate::statefile::CaptureState;
@@ -28,12 +28,13 @@ pub(crate) fn finding(
          ids to other rows, which a consumer that drops repeated ids would lose",
         Lsn(saved.end_lsn)
     );
-    if plan.accepted_risks.has(risk) {
-        return Some(Finding::new(Level::Warning, risk.code(), found, "", ""));
-    }
-    let fix = Fix::setting(
-        "restore the earlier `publication` and its `tables` in [sources.<source>] and <reload>; \
-         change them again when the capture has caught up and holds no row",
-    );
-    Some(Finding::refusal(risk.code(), found, "", fix.or(Fix::setting(risk.acceptance()))))
+    let fix = match plan.accepted_risks.has(risk) {
+        // The capture starts, so a return to the earlier publication would shift the ids again.
+        true => Fix::default(),
+        false => Fix::setting(
+            "restore the earlier `publication` and its `tables` in [sources.<source>] and \
+             <reload>; change them again when the capture has caught up and holds no row",
+        ),
+    };
+    Some(Finding::of_risk(risk, &plan.accepted_risks, found, "", fix))
 }

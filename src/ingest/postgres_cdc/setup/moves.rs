@@ -8,8 +8,7 @@ use super::facts::{ColumnFact, Table};
 use super::validate::{Identities, few};
 use crate::config::rules::RuleSet;
 use crate::config::{
-    Decoder, NamedColumn, OnRowMoved, Risk, RoutedPlan, RoutingPlan, TableName, Transform,
-    named_columns,
+    Decoder, NamedColumn, OnRowMoved, RoutedPlan, RoutingPlan, TableName, Transform, named_columns,
 };
 use crate::fanout::transform::hides_column;
 use crate::ingest::postgres::finding::{Finding, Level};
@@ -30,7 +29,6 @@ pub struct RowMoves {
     transforms: Vec<Transform>,
     /// The columns that routing reads and that transforms hide.
     pub(super) named_columns: Vec<NamedColumn>,
-    pub(super) accepts_narrow_identity: bool,
 }
 
 impl RowMoves {
@@ -47,7 +45,6 @@ impl RowMoves {
             has_row_headers: plan.changes.has_row_headers,
             transforms: plan.transforms.clone(),
             named_columns: named_columns(source),
-            accepts_narrow_identity: plan.accepted_risks.has(Risk::RoutingIdentity),
         }
     }
 

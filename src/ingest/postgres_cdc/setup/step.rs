@@ -8,11 +8,11 @@ use super::moves::RowMoves;
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
-    CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, Risk, RoutingPlan, TableName,
-    TableSelection,
+    AcceptedRisks, CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, Risk,
+    RoutingPlan, TableName, TableSelection,
 };
 use crate::ingest::postgres::catalog::TableFact;
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::pg_wire::Lsn;
@@ -51,8 +51,8 @@ pub struct SetupSettings {
     pub saved: Option<Saved>,
     /// Whether the slot is the capture's own, if it exists.
     pub ownership: SlotOwnership,
-    /// The codes of the risks that the source accepts.
-    pub accepted_risks: Vec<&'static str>,
+    /// The risks that the source accepts.
+    pub accepted_risks: AcceptedRisks,
     /// Continue after changes that are lost, and record the gap.
     pub accept_gap: bool,
     /// Only check, and change nothing.
@@ -103,7 +103,7 @@ impl SetupSettings {
             database: None,
             saved: None,
             ownership: SlotOwnership::Own,
-            accepted_risks: Vec::new(),
+            accepted_risks: AcceptedRisks::default(),
             accept_gap: false,
             check: false,
             known: Vec::new(),
@@ -122,10 +122,9 @@ impl SetupSettings {
 
     /// The options for a capture without saved state.
     pub(crate) fn of(plan: &CaptureSettings) -> SetupSettings {
-        let accepted = Risk::all().filter(|risk| plan.accepted_risks.has(*risk));
         SetupSettings {
             ownership: SlotOwnership::of(plan, None, false),
-            accepted_risks: accepted.map(Risk::code).collect(),
+            accepted_risks: plan.accepted_risks.clone(),
             tables: plan.tables.clone(),
             decoder: plan.decoder,
             operations: plan.operations,
@@ -152,11 +151,7 @@ impl SetupSettings {
         wanted: impl Into<String>,
         fix: impl Into<Fix>,
     ) -> Finding {
-        let fix: Fix = fix.into();
-        if self.accepted_risks.contains(&risk.code()) {
-            return Finding::new(Level::Warning, risk.code(), found, wanted, fix);
-        }
-        Finding::refusal(risk.code(), found, wanted, fix.or(Fix::setting(risk.acceptance())))
+        Finding::of_risk(risk, &self.accepted_risks, found, wanted, fix)
     }
 }
 

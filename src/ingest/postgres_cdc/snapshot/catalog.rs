@@ -2,9 +2,9 @@
 //!
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
-use crate::config::{ColumnFilter, Operations, TableName};
+use crate::config::{CaptureSettings, ColumnFilter, Risk, TableName};
 use crate::ingest::postgres::finding;
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::deferrable_key::{DEFERRABLE_KEY, DeferrableKey};
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
@@ -62,20 +62,17 @@ pub(crate) struct KeyColumn {
     pub operator_schema: String,
 }
 
-/// The warning for a snapshot of `table` by a capture that leaves out UPDATE. The table is read in
-/// chunks, and only its UPDATE delivers a row that moves into a part that was already read.
-pub(crate) fn missed_moves(operations: Operations, table: &str) -> Option<Finding> {
+/// The risk of a snapshot of `table` by a capture that [misses rows which
+/// move](CaptureSettings::snapshots_miss_moves).
+pub(crate) fn missed_moves(plan: &CaptureSettings, table: &TableName) -> Finding {
     let found = format!(
         "capture_operations lacks UPDATE, so the snapshot of {table} misses a row whose key is \
          changed meanwhile, or any updated row if the table has no key"
     );
-    let suspend = "if the application makes such updates, suspend them until the snapshot is done";
-    let fix = Fix::from(suspend)
-        .or("give the table a replica identity, and add UPDATE to capture_operations and to the \
-         publication");
-    let wanted = "a capture of UPDATE, or no such updates during a snapshot";
-    (!operations.update)
-        .then(|| Finding::new(Level::Warning, "snapshot_without_updates", found, wanted, fix))
+    let fix = "give the table a replica identity, and then add UPDATE to capture_operations and to \
+               the publication";
+    let risk = Risk::SnapshotWithoutUpdates;
+    Finding::of_risk(risk, &plan.accepted_risks, found, "a capture of UPDATE", fix)
 }
 
 /// Lists the tables whose changes the stream has.

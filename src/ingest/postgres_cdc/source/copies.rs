@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::QueryResult;
 use super::sessions::{CaptureQueryPurpose, CaptureSession};
-use super::snapshots::TableSnapshots;
+use super::snapshots::{TableSnapshots, is_dismissal};
 use crate::batch::KnownTable;
 use crate::config::{CaptureSettings, EnvelopePlan, Risk, TableName};
 use crate::ingest::io::{Action, SourceCtx};
@@ -266,15 +266,14 @@ impl TableCopies {
         request: SnapshotRequest,
         snapshots: &mut TableSnapshots,
     ) -> Result<(), String> {
-        let is_dismissal =
-            request.condition.as_ref().is_some_and(|it| it.eq_ignore_ascii_case("false"));
+        let is_dismissal = is_dismissal(request.condition.as_deref());
         if request.truncates && !self.plan.operations.truncate {
             return Err("capture_operations lacks TRUNCATE, so none is sent; add it if the \
                         consumers understand it, or empty their copies yourself and repeat the \
                         request without --truncate"
                 .to_owned());
         }
-        if !is_dismissal && self.refuses_snapshots() {
+        if !is_dismissal && self.plan.refuses_snapshots() {
             return Err(format!(
                 "capture_operations lacks UPDATE, so the snapshot would miss a row whose key is \
                  changed meanwhile, or any updated row of a table without a key; give each table \
@@ -301,14 +300,6 @@ impl TableCopies {
         snapshots.truncates.may_be_due = true;
         self.needs_query = true;
         Ok(())
-    }
-
-    /// Only its UPDATE delivers a row that moves into a chunk that was already read. The rows of an
-    /// outbox are events, which keep their keys.
-    fn refuses_snapshots(&self) -> bool {
-        !self.plan.operations.update
-            && !matches!(self.plan.envelope, EnvelopePlan::Column { .. })
-            && !self.plan.accepted_risks.has(Risk::SnapshotWithoutUpdates)
     }
 
     /// Takes the steps of repairs that the batches `below` this one have completed.

@@ -445,9 +445,17 @@ impl TableSnapshots {
         if self.reached < self.watermark || !query.is_up() || query.outstanding().is_some() {
             return Ok(());
         }
-        if self.current.replace(entry.id) != Some(entry.id) {
-            let warning = catalog::missed_moves(self.plan.operations, &entry.table().to_string());
-            warning.into_iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
+        let is_new = self.current.replace(entry.id) != Some(entry.id);
+        if self.plan.snapshots_miss_moves() && !is_dismissal(entry.saved.condition.as_deref()) {
+            let risk = catalog::missed_moves(&self.plan, &entry.table());
+            if self.plan.refuses_snapshots() {
+                self.interrupt(cx, risk.into());
+                cx.request(Action::Wake(cx.now.mono));
+                return Ok(());
+            }
+            if is_new {
+                cx.warn(format!("{}: {risk}", risk.code));
+            }
         }
         self.session.dial(cx, &self.plan.postgres, false);
         if self.session.is_up() && self.session.outstanding().is_none() {
@@ -507,6 +515,11 @@ impl TableSnapshots {
     pub fn status(&self, now: Millis) -> Vec<SnapshotStatus> {
         self.queue.status(now, self.current.filter(|_| self.stream.is_some()))
     }
+}
+
+/// Whether a request has the condition `false`, which says that no consumer needs the rows.
+pub(super) fn is_dismissal(condition: Option<&str>) -> bool {
+    condition.is_some_and(|it| it.eq_ignore_ascii_case("false"))
 }
 
 /// Whether the feed's attention belongs to the chunk's session.

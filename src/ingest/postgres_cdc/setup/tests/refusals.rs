@@ -1,6 +1,7 @@
 //! Tests the conditions that prevent a start, and their messages.
 
 use super::*;
+use crate::config::Risk;
 
 /// Every refusal says what was found and what to do, and comes before anything is changed.
 #[test]
@@ -185,7 +186,7 @@ fn what_a_publication_lacks_is_said() {
     fake.published.push(published("audit"));
     assert_eq!(refused(fake.clone().run(saved("0/4000"))).code, "publication_operations");
     let accepting =
-        SetupSettings { accepted_risks: vec!["publication_operations"], ..saved("0/4000") };
+        SetupSettings { accepted_risks: [Risk::PublicationOperations].into(), ..saved("0/4000") };
     let codes: Vec<_> = ready(fake.run(accepting)).notes.iter().map(|n| n.code).collect();
     assert_eq!(codes, ["tables_left_out", "publication_operations", "publication_younger"]);
 

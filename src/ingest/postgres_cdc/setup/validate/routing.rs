@@ -154,10 +154,10 @@ impl<'a> RoutedTable<'a> {
 
     /// Refuses a replica identity with which a DELETE or an UPDATE can lack a routing column.
     fn narrow_identity(&self) -> Option<Finding> {
-        if self.routing.accepts_narrow_identity {
+        let Identities { options, publications, .. } = self.catalog;
+        if options.accepted_risks.has(Risk::RoutingIdentity) {
             return None;
         }
-        let Identities { options, publications, .. } = self.catalog;
         let captured = options.operations;
         let is_published = |operation: usize| {
             publications.is_empty() || publications.iter().any(|it| it.operations[operation])
@@ -204,9 +204,8 @@ impl<'a> RoutedTable<'a> {
             Some(_) => skip.or(self.catalog.widen(self.name, &lacking)),
             None => self.catalog.old_values(self.name, &lacking).or(skip),
         };
-        let risk = Risk::RoutingIdentity;
         let wanted = "a replica identity with every routing column";
-        Some(Finding::refusal(risk.code(), found, wanted, fix.or(Fix::setting(risk.acceptance()))))
+        Some(options.risk(Risk::RoutingIdentity, found, wanted, fix))
     }
 
     /// Whether the table and all its partitions have REPLICA IDENTITY FULL.
