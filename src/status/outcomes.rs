@@ -95,9 +95,6 @@ impl OutcomeCount {
                 "to deliver further such messages, add their destination to allowlist in \
                  [sources.<source>.routing.admission], and <reload>"
             }
-            (_, "http_403") => {
-                "set tls in [sources.<source>], and replace the secret that was sent without it"
-            }
             (_, "http_401") => "give the sender the credential that [sources.<source>] expects",
             (_, "http_413") => {
                 "send smaller requests, or raise max_body_bytes in [sources.<source>] and <reload>"

@@ -25,9 +25,6 @@ pub(super) enum Rejection {
     Basic,
     #[error("{0}")]
     Signature(String),
-    /// The request came without TLS over a public address.
-    #[error("{0}")]
-    ClearText(String),
     #[error("no source has this path")]
     Path,
     #[error("the method is not allowed; use POST")]
@@ -63,7 +60,6 @@ impl Rejection {
     pub fn reason(&self) -> &'static str {
         match self.status().0.as_u16() {
             401 => "http_401",
-            403 => "http_403",
             405 => "http_405",
             408 => "http_408",
             413 => "http_413",
@@ -82,7 +78,6 @@ impl Rejection {
             Rejection::HeaderToken(_) => unauthorized("Token"),
             Rejection::Basic => unauthorized("Basic realm=\"tidegate\", charset=\"UTF-8\""),
             Rejection::Signature(_) => unauthorized("Signature"),
-            Rejection::ClearText(_) => (StatusCode::FORBIDDEN, None),
             Rejection::Path => (StatusCode::NOT_FOUND, None),
             Rejection::Method => (StatusCode::METHOD_NOT_ALLOWED, Some((ALLOW, "POST"))),
             Rejection::SlowBody => (StatusCode::REQUEST_TIMEOUT, None),

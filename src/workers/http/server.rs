@@ -248,8 +248,9 @@ impl WebhookServer {
             (Some(health), _) => Ok(health),
             (_, Err(rejection)) => Err(rejection),
             _ if peer.is_surplus => Err(Rejection::unavailable("max_connections is reached")),
+            // Senders retry after a 503, so their messages arrive once the operator has decided.
             (_, Ok(endpoint)) if let Err(refusal) = endpoint.plan.guard.check(&peer.ends) => {
-                Err(Rejection::ClearText(refusal.to_string()))
+                Err(Rejection::Unavailable(refusal.to_string()))
             }
             (_, Ok(endpoint)) => {
                 let listener = (&self.pending, &self.paths);
