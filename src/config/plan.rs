@@ -275,6 +275,7 @@ pub struct MirrorPlan {
     /// The patterns that add further topics. Each topic that they find gets a copy of the plan.
     pub(crate) selection: Arc<Selection>,
     /// `None` syncs the options of the topics that a pattern adds, and not those of listed ones.
+    /// A raised limit is followed in any case.
     pub(crate) sync_topic_options: Option<bool>,
     /// How often the offsets of consumer groups are copied, if they are.
     pub(crate) sync_consumer_offsets: Option<Duration>,

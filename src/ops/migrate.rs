@@ -216,7 +216,7 @@ impl Migration<'_> {
 
     fn add_warnings(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
         let offsets = self.compare_offsets()?;
-        // A comparison passes over the messages that the new cluster's retention has removed.
+        // A comparison begins where the last one ended, so it can miss what retention has removed.
         if offsets.has_shorter_copy {
             let why = "the retention of the new cluster has already removed old messages that the \
                        old cluster still holds; `tidegate topics` shows each topic's limits";

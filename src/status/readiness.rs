@@ -15,6 +15,7 @@ pub(crate) mod kind {
     pub const GROUP_ONLY_AT_DESTINATION: &str = "group_only_at_destination";
     pub const OLD_MESSAGES_SKIPPED: &str = "old_messages_skipped";
     pub const UNREAD_MISSING: &str = "unread_missing";
+    pub const COPIES_DROPPED: &str = "copies_dropped";
     pub const STANDALONE_CONSUMERS: &str = "standalone_consumers";
     pub const PARTITION_COUNT: &str = "partition_count";
     pub const PERMISSIONS: &str = "permissions";

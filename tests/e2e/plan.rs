@@ -93,7 +93,7 @@ fn a_plan_names_what_happens_to_each_topic_and_changes_nothing() {
         assert!(text.contains(words), "{words}: {text}");
     }
     let unsynced = plan(&home, &config.clone().source("sync_topic_options", false), 1);
-    assert_eq!(unsynced["totals"]["change_options"], 0);
+    assert_eq!(unsynced["totals"]["change_options"], 1, "a limit is always raised");
     assert_eq!(run(&home, &config, "plan --source other").0, 2);
     assert_eq!(state(), before);
     down.stop();

@@ -157,6 +157,8 @@ pub(super) struct Source {
     /// It has no `status` and no `since`.
     pub bottleneck: Option<Condition>,
     pub readiness: Readiness,
+    /// Absent if the source does not sync offsets.
+    pub consumer_offsets: Option<serde_json::Value>,
     pub totals: Totals,
     pub findings: Vec<Finding>,
     /// The unacknowledged losses, oldest first. An older daemon lists them only as outcomes.

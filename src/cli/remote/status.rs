@@ -159,6 +159,13 @@ fn failover_loss(source: &Source) -> Option<String> {
     if source.findings.iter().any(|it| *it.condition.reason == *UPSTREAM_ONE_NODE.code) {
         line += &format!("; this rests on one node of {}", source.from);
     }
+    if source.consumer_offsets.is_none() && !source.feeds.is_empty() {
+        line += &format!(
+            "\n{}: consumer groups would start over on {}, because their offsets are not synced \
+             (sync_consumer_offsets is off)",
+            source.key, source.to
+        );
+    }
     (is_here && is_standby).then_some(line)
 }
 
@@ -330,6 +337,17 @@ west     1.00 GiB  1.00 KiB  0 B/s    0 B/s      5.0x   4.00 GiB";
         status.clusters.pop();
         let shown = text(&status, &status.sources, None);
         assert!(shown.contains("RECEIVING\neast") && shown.ends_with("0 B/s"), "{shown}");
+    }
+
+    #[test]
+    fn a_mirror_without_the_offset_sync_says_that_groups_would_start_over() {
+        for syncs in [false, true] {
+            let mut orders = mirror(&[Some(0)], Some(1));
+            orders["totals"]["failover_loss_seconds"] = json!(0.5);
+            orders["consumer_offsets"] = if syncs { json!({}) } else { Value::Null };
+            let status = report([orders]);
+            assert_eq!(text(&status, &status.sources, None).contains("start over"), !syncs);
+        }
     }
 
     #[test]

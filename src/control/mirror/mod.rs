@@ -7,6 +7,7 @@ pub(crate) mod backlog;
 pub(crate) mod bandwidth;
 pub(crate) mod cut_over;
 pub(crate) mod discovery;
+mod dropped;
 pub(crate) mod feeds;
 pub(crate) mod hedged_link;
 pub(crate) mod held_topics;

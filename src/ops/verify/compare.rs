@@ -12,6 +12,7 @@
 //!
 //! Messages that are missing at the start of the copy count as expired if its retention can have
 //! removed them, or if upstream lacks them too and not only upstream's retention removes messages.
+//! If upstream still holds some of them, that is a difference, but the comparison goes on.
 
 mod earlier;
 mod logs;
@@ -125,6 +126,8 @@ pub(super) struct PartitionComparison<'a, L> {
     record_grid: RecordGrid,
     /// The offset of a missing message. It is polled a second time before it is reported.
     missed: Option<u64>,
+    /// The first message that upstream holds and that the destination's retention has removed.
+    dropped: Option<MessageDifference>,
     /// The end of each log when the comparison began.
     upstream_end: u64,
     destination_end: u64,
@@ -158,6 +161,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             message_bytes: options.message_bytes,
             record_grid: RecordGrid::default(),
             missed: None,
+            dropped: None,
             upstream_end: 0,
             destination_end: 0,
             earlier: EarlierMessages::default(),
@@ -175,7 +179,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
         let ended = self.compare(progress).await;
         self.report(progress);
         match ended {
-            Ok(()) => Ok((self.tally, None)),
+            Ok(()) => Ok((self.tally, self.dropped)),
             Err(ComparisonEnd::Different(difference)) => Ok((self.tally, Some(difference))),
             Err(ComparisonEnd::Failed(error)) => Err(error),
         }
@@ -344,6 +348,10 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
         if !lacks_copy && up.is_none_or(|start| start > cursor) {
             // The last message of a span is always polled, which shows a short destination.
             let removed = down.filter(|_| destination_expires).map(|it| span.upstream(it));
+            let held = originals.start().max(up.unwrap_or(cursor));
+            if held < removed.unwrap_or(0).min(span.to) {
+                self.record_dropped(held);
+            }
             let next = up.max(removed).unwrap_or(cursor);
             let next = next.min(span.to - 1).max(cursor + 1);
             self.tally.expired += next - cursor;
@@ -362,6 +370,21 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             let detail = format!("{from} lacks the message that was copied: {why}");
             Err(self.differ_at_cursor(DifferingField::MissingOriginal, detail))
         }
+    }
+
+    fn record_dropped(&mut self, offset: u64) {
+        let detail = format!(
+            "the retention of {} has removed the copies from this message on, which {} still holds",
+            self.logs.copies.cluster(),
+            self.logs.originals.cluster()
+        );
+        let copy = self.span.downstream(offset);
+        self.dropped.get_or_insert(MessageDifference::at(
+            offset,
+            copy,
+            DifferingField::MissingCopy,
+            detail,
+        ));
     }
 
     /// The offsets between the current span and the `next` must be unused or recorded as a gap.

@@ -18,8 +18,10 @@ fn a_longer_expiry_is_reported_until_it_is_synced() {
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     set("message_expiry", 720 * HOUR);
+    daemon.says("message_expiry is changed from 1h to 720h");
+    set("message_expiry", 2 * HOUR);
     let source = rig.source_reason(&mut daemon, "options_differ");
-    let difference = "message_expiry is 720h upstream and 1h at the destination";
+    let difference = "message_expiry is 2h upstream and 720h at the destination";
     assert!(text(&source["detail"]).contains(difference), "{source}");
     daemon.says(difference);
     ready(&mut daemon);
@@ -27,13 +29,13 @@ fn a_longer_expiry_is_reported_until_it_is_synced() {
     let (code, out, err) = rig.home.run(&["status", "--wait-caught-up", "--config", &config]);
     assert_eq!(code, 0, "{out}{err}");
     daemon.stop();
-    assert_eq!(copy(), Some((1, 8 << 30)));
+    assert_eq!(copy(), Some((720, 8 << 30)));
 
     rig.set(|config| config.source("sync_topic_options", true));
     let mut daemon = rig.start();
-    daemon.says("message_expiry is changed from 1h to 720h");
+    daemon.says("message_expiry is changed from 720h to 2h");
     set("max_topic_size", 4 << 30);
-    eventually(limit(), "both options", || when(copy() == Some((720, 4 << 30))));
+    eventually(limit(), "both options", || when(copy() == Some((2, 4 << 30))));
     rig.source_reason(&mut daemon, "");
     daemon.stop();
     rig.assert_exact();

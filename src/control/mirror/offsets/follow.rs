@@ -1,5 +1,6 @@
 //! The steps by which the sync follows a consumer that upstream has rewound or deleted, under
-//! `on_history_changed = "follow"`, and leaves one alone that a client has used at the destination.
+//! `on_history_changed = "follow"`. Under every policy, it leaves alone a consumer that a client
+//! has used at the destination.
 //!
 //! An offset gets its receipt before it is stored, and the receipt of the previous offset is
 //! deleted afterwards. Wherever the daemon is killed, some receipt therefore lists the offset.
@@ -142,6 +143,25 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         Ok(!has_members && keys.into_iter().zip(stored).all(is_explained))
     }
 
+    /// Records that the offsets of a group with members, or of one that upstream lacks, are not the
+    /// sync's. Without a receipt, a later pass would adopt them and advance the group.
+    pub async fn disown(
+        &mut self,
+        compared: &[(WantedOffset, Option<u64>)],
+    ) -> Result<(), PassInterruption> {
+        if self.pass.rules.is_dry || !(self.has_members || self.is_orphan) {
+            return Ok(());
+        }
+        let unlisted = compared.iter().filter(|(wanted, stored)| {
+            *stored != wanted.offset && self.receipts.span(wanted.key()).is_none()
+        });
+        let absent: Offsets = unlisted.map(|(wanted, _)| (wanted.key(), None)).collect();
+        if absent.is_empty() {
+            return Ok(());
+        }
+        self.write_receipts(&[&absent]).await
+    }
+
     /// Writes the receipts for the present offsets and for those after the `moves`. Returns the
     /// latter, which are empty if no receipts are kept.
     pub async fn announce(
@@ -153,7 +173,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         let is_unused = !matches!(self.report.consumer, Consumer::Group(_))
             && self.receipts.is_empty()
             && compared.iter().all(|(wanted, _)| wanted.offset.is_none());
-        if !self.pass.rules.follows || self.is_orphan || is_unused {
+        if self.is_orphan || is_unused {
             return Ok(Offsets::new());
         }
         let entries = compared.iter().map(|(wanted, stored)| {

@@ -137,6 +137,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             let _turn = self.pass.store_turns.acquire_many(part.len() as u32).await;
             compared.extend(self.compare(part).await?);
         }
+        self.disown(&compared).await?;
         if self.may_follow_back(&compared).await? && self.confirm_absent_offsets(&compared).await {
             self.if_ahead = IfAhead::Follow;
         }

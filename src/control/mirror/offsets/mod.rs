@@ -5,8 +5,8 @@
 //! needed and allowed ([`group`]). [`OffsetSyncRounds`] keeps the results of the passes that
 //! [`task`] repeats in the daemon.
 //!
-//! Under `on_history_changed = "follow"` a pass also rewinds and deletes groups ([`follow`]), if
-//! their [`receipts`] show that nobody else has written them, and does not advance them otherwise.
+//! A pass advances a group only if its [`receipts`] show that nobody else has written it. Under
+//! `on_history_changed = "follow"` it also rewinds and deletes such groups ([`follow`]).
 //! It reports the consumers that it moves past unread messages of an earlier upstream log
 //! ([`skips`]).
 

@@ -1,6 +1,6 @@
 //! The result of one pass of the offset sync, and the messages that describe its failures.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
@@ -22,6 +22,8 @@ pub(crate) struct Report {
     pub wider: Vec<WiderCopy>,
     /// Some copy holds fewer messages than upstream does below the position.
     pub has_shorter_copy: bool,
+    /// By upstream topic, the messages that upstream holds and whose copies have been removed.
+    pub dropped: BTreeMap<TopicName, u64>,
     /// Why groups are missing from the report: a cluster or a topic could not be read.
     pub problems: Vec<String>,
     /// The upstream topics whose consumers were not all compared with the destination.
@@ -176,6 +178,7 @@ impl Report {
         self.skips.extend(other.skips);
         self.wider.extend(other.wider);
         self.has_shorter_copy |= other.has_shorter_copy;
+        self.dropped.extend(other.dropped);
         self.problems.extend(other.problems);
         self.unexamined.extend(other.unexamined);
     }
@@ -201,6 +204,11 @@ impl Report {
         for known in earlier.skips.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
             if self.skips.iter().all(|it| it.name != known.name) {
                 self.skips.push(known);
+            }
+        }
+        for (topic, count) in earlier.dropped {
+            if self.unexamined.contains(&topic) {
+                self.dropped.entry(topic).or_insert(count);
             }
         }
         for known in earlier.wider.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
@@ -302,6 +310,22 @@ impl Report {
         for skip in &self.skips {
             report.add_about(false, kind::OLD_MESSAGES_SKIPPED, skip.name.clone(), skip.detail());
         }
+        self.add_topic_concerns(&mut report);
+        report
+    }
+
+    /// Adds the differences between topics and their copies.
+    fn add_topic_concerns(&self, report: &mut CutoverReadiness) {
+        for (topic, count) in &self.dropped {
+            let name = topic.to_string().escape_debug().to_string();
+            let detail = format!(
+                "upstream holds messages of {name} (at least {count}) that the destination's \
+                 retention has removed from the copy: raise the copy's limits if they are lower, \
+                 and wait until upstream has removed those messages too. If nobody needs them, \
+                 `tidegate cutover --force` accepts their loss"
+            );
+            report.add_about(true, kind::COPIES_DROPPED, name, detail);
+        }
         for WiderCopy { topic, counts: (up, down), is_obstacle } in &self.wider {
             let detail = format!(
                 "the partition count of {} differs, with {down} partitions at the destination and \
@@ -312,7 +336,6 @@ impl Report {
             );
             report.add(*is_obstacle, kind::PARTITION_COUNT, detail);
         }
-        report
     }
 }
 

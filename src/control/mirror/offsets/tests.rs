@@ -224,6 +224,10 @@ fn copies(topics: usize, position: u64) -> RefCell<Copies> {
     RefCell::new(copies)
 }
 
+fn creates_receipt(call: &Request) -> bool {
+    matches!(call, Request::CreateGroup { group, .. } if is_receipt(group))
+}
+
 fn rounds() -> OffsetSyncRounds {
     OffsetSyncRounds::new(Rules::default())
 }
@@ -243,7 +247,7 @@ fn a_dry_pass_reports_what_a_real_one_does_and_only_reads() {
 
 #[test]
 fn a_consumer_that_comes_at_any_moment_before_the_store_is_left_alone() {
-    for (stays, last_call) in [(true, 9), (false, 8)] {
+    for (stays, last_call) in [(true, 11), (false, 10)] {
         for moment in 0..=last_call {
             let mut servers = Servers::new();
             servers.g(Side::Downstream).offset = Some(11);
@@ -278,14 +282,19 @@ fn a_group_with_members_is_active_only_while_it_is_behind() {
             *servers.g(Side::Downstream) = Group { offset, consumers: 1, is_joined: false };
             let report = servers.pass(is_dry, |_, _| None);
             assert_eq!((&report.groups[0].outcome, report.groups[0].moves.len()), (&outcome, 0));
-            assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
+            assert!(
+                servers
+                    .calls
+                    .iter()
+                    .all(|(_, call)| call.is_read() || (!is_dry && creates_receipt(call)))
+            );
         }
     }
 }
 
 #[test]
 fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
-    for moment in 0..13 {
+    for moment in 0..16 {
         let mut servers = Servers::new();
         servers.round(&rounds(), &copies(1, 10), moment);
         assert!(!servers.g(Side::Downstream).is_joined, "stopped at call {moment}");
@@ -383,7 +392,7 @@ fn a_group_is_ahead_only_of_an_exact_position_and_the_daemon_never_rewinds_it() 
         servers.g(Side::Downstream).offset = Some(17);
         servers.round(&rounds, &copies(1, position), usize::MAX);
         assert_eq!((rounds.figures().groups.ahead, rounds.figures().groups.synced), (ahead, 0));
-        assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
+        assert!(servers.calls.iter().all(|(_, call)| call.is_read() || creates_receipt(call)));
     }
 }
 
@@ -428,7 +437,7 @@ fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
 fn a_group_is_joined_again_when_its_connection_has_ended() {
     let mut servers = Servers::new();
     let report = servers.pass(false, |servers, _| {
-        if servers.calls.len() == 9 {
+        if servers.calls.len() == 11 {
             assert!(std::mem::take(&mut servers.g(Side::Downstream).is_joined));
         }
         None

@@ -11,6 +11,7 @@ use super::receipts::{self, Receipts};
 use super::report::{GroupReport, OffsetSyncOutcome, Report, Skip, WiderCopy, describe};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
+use crate::control::mirror::dropped::dropped_messages;
 use crate::control::mirror::provision::Side;
 use crate::iggy_client::admin::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::iggy_wire::TopicInfo;
@@ -108,7 +109,8 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         let Report { groups, orphans, skips, wider, problems, .. } = &self.report;
         let is_empty =
             groups.len() + orphans.len() + skips.len() + wider.len() + problems.len() == 0;
-        (self.report, is_empty && (was_plain || self.has_seen_destination))
+        let is_whole = self.report.dropped.is_empty();
+        (self.report, is_empty && is_whole && (was_plain || self.has_seen_destination))
     }
 
     async fn sync(&mut self, was_plain: bool) -> Result<(), TopicStop> {
@@ -154,15 +156,12 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         Ok(())
     }
 
-    /// Deletes the receipts of consumers that are gone, or all if the pass does not keep them
-    /// current, and takes them out of the destination's groups.
+    /// Deletes the receipts of consumers that are gone, and takes them out of the destination's
+    /// groups.
     async fn delete_unowned_receipts(&self, there: &mut Vec<GroupInfo>) -> Result<(), TopicStop> {
         let rules = self.pass.rules;
-        let mut owners = Vec::new();
-        if rules.follows {
-            owners.extend(there.iter().map(|group| Consumer::Group(group.name.as_str().into())));
-            owners.extend_from_slice(&rules.standalone);
-        }
+        let groups = there.iter().map(|group| Consumer::Group(group.name.as_str().into()));
+        let owners: Vec<_> = groups.chain(rules.standalone.iter().cloned()).collect();
         let unowned = receipts::unowned(there, &owners);
         there.retain(|group| !unowned.contains(&group.name));
         if rules.is_dry {
@@ -358,10 +357,14 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     /// Finds the unread messages that the copy lacks, and a copy with more partitions.
     fn compare_topics(&mut self, up: &TopicInfo, down: &TopicInfo) {
         let mut has_unread = false;
+        let mut dropped = 0;
         for (id, copied) in &self.partitions {
             let (Some(copied), Some(original)) = (copied, up.partition(*id)) else {
                 continue;
             };
+            if let Some(copy) = down.partition(*id) {
+                dropped += dropped_messages(&copied.map, copied.position, original, copy);
+            }
             // Offsets would count holes too, so the numbers of messages are compared.
             let uncopied = original.end().saturating_sub(copied.position);
             let held = original.messages_count.saturating_sub(uncopied);
@@ -375,6 +378,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
                 has_unread |= unread.map_or(is_group && held > 0, |it| it > 0);
                 report.unread_missing += unread.unwrap_or(0).saturating_sub(kept);
             }
+        }
+        if dropped > 0 {
+            self.report.dropped.insert(self.topic.upstream.clone(), dropped);
         }
         if down.partitions_count > up.partitions_count {
             self.report.wider.push(WiderCopy {
@@ -401,8 +407,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             group.wanted.retain(|it| !(it.is_external && lacks_external));
             if group.report.is_new {
                 // It has no offset to delete, but a receipt must show that the sync has created it.
-                let needs_receipt = self.pass.rules.follows;
-                group.wanted.retain(|it| it.offset.is_some() || (needs_receipt && !it.is_external));
+                group.wanted.retain(|it| it.offset.is_some() || !it.is_external);
             }
         }
         for GroupInfo { name, members, .. } in there {

@@ -15,6 +15,7 @@ use super::start_time::{StartQuery, StartTimeProgress};
 use super::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
 use crate::batch::SourceKey;
 use crate::config::{MirrorPlan, OnHistoryChanged, TopicPlan};
+use crate::control::mirror::dropped::TrimmedPartitions;
 use crate::iggy_client::event::Failure;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
@@ -45,6 +46,7 @@ pub(super) enum CheckOutcome {
 pub(super) struct TopicChecks {
     pub loop_guard: LoopGuard,
     pub options: OptionSync,
+    pub trimmed: TrimmedPartitions,
     /// What the feeds were last told about another mirror's mark on the destination.
     pub other_mirror: Option<String>,
     /// The creation time of the upstream topic that the feeds start with, and when it was first
@@ -142,7 +144,9 @@ impl Checks {
         checks.foreign = written.filter(|id| is_refused && is_foreign(id)).collect();
         checks.loop_guard.handle_destination(info);
         let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
-        checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan);
+        let syncs = self.plan.sync_topic_options.unwrap_or(topic.is_discovered);
+        checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan, syncs);
+        checks.trimmed = TrimmedPartitions::of(topic.upstream.as_ref(), info);
     }
 
     /// What follows the lookups that the round has made so far.
@@ -294,9 +298,7 @@ impl Checks {
         let saved = Some(topic.saved_upstream).filter(|created_at| *created_at != 0);
         let copied = saved.or(topic.checks.first_seen.map(|(created_at, _)| created_at));
         let is_replaced = copied != topic.upstream.as_ref().map(|info| info.created_at);
-        if !self.plan.sync_topic_options.unwrap_or(topic.is_discovered) {
-            Some("sync_topic_options is off")
-        } else if is_replaced && !self.copies_successors {
+        if is_replaced && !self.copies_successors {
             Some("the upstream topic was replaced")
         } else if !topic.checks.foreign.is_empty() {
             Some("the destination holds other messages")

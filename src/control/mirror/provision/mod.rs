@@ -75,7 +75,7 @@ use crate::shard::mirror::history::describe_deleted;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::HeldTopics;
-use crate::status::report::SourceFinding;
+use crate::status::report::{FeedReport, SourceFinding};
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -419,6 +419,13 @@ impl Provisioner {
     /// The outputs since the last call.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.rounds.outputs)
+    }
+
+    /// The messages of a feed's partition that upstream holds and the copy has dropped.
+    fn dropped_messages(&self, feed: &FeedReport) -> u64 {
+        let name =
+            TopicPlan { upstream: feed.upstream.clone(), downstream: feed.downstream.clone() };
+        self.topics.get(&name).map_or(0, |topic| topic.checks.trimmed.dropped(feed))
     }
 
     /// The problems that keep a connection or a topic from running.

@@ -4,10 +4,10 @@
 //! applied only after upstream has shown it for `reset_grace`. Each request changes one option, so
 //! that a refusal holds back no other.
 //!
-//! With `"append"` or `"balanced"`, limits are only raised. Nothing is updated while the copy holds
-//! another writer's messages, or after the upstream topic was replaced. Servers fix the segment
-//! size, the durability and the thresholds for saving when a topic is created, so these are never
-//! updated.
+//! With `"append"` or `"balanced"`, and without `sync_topic_options`, limits are only raised.
+//! Nothing is updated while the copy holds another writer's messages, or after the upstream topic
+//! was replaced. Servers fix the segment size, the durability and the thresholds for saving when a
+//! topic is created, so these are never updated.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +26,8 @@ pub(super) struct OptionSync {
 
 struct TrackedDifference {
     difference: Difference,
-    /// See [`Difference::may_follow`].
-    may_follow: bool,
+    /// See [`Difference::why_kept`].
+    why_kept: Option<&'static str>,
     /// No update is sent before this time.
     due: Millis,
     outcome: Option<Result<(), String>>,
@@ -35,21 +35,27 @@ struct TrackedDifference {
 
 impl OptionSync {
     /// Takes the differences that a lookup of both sides shows.
-    pub fn handle_lookup(&mut self, now: Millis, found: Vec<Difference>, plan: &MirrorPlan) {
+    pub fn handle_lookup(
+        &mut self,
+        now: Millis,
+        found: Vec<Difference>,
+        plan: &MirrorPlan,
+        syncs: bool,
+    ) {
         let mut before = std::mem::take(&mut self.known);
         for difference in found {
             let known = before.remove(difference.key).filter(|it| it.difference == difference);
             let due = if difference.lowers_a_limit() { now + plan.reset_grace } else { now };
-            let may_follow = difference.may_follow(plan);
+            let why_kept = difference.why_kept(plan, syncs);
             let tracked =
-                known.unwrap_or(TrackedDifference { difference, may_follow, due, outcome: None });
+                known.unwrap_or(TrackedDifference { difference, why_kept, due, outcome: None });
             self.known.insert(tracked.difference.key, tracked);
         }
     }
 
     /// Selects the next update, if one is due.
     pub fn poll(&mut self, now: Millis) -> bool {
-        let due = self.known.values().find(|it| it.may_follow && it.due <= now);
+        let due = self.known.values().find(|it| it.why_kept.is_none() && it.due <= now);
         self.current = due.map_or("", |it| it.difference.key);
         due.is_some()
     }
@@ -75,11 +81,9 @@ impl OptionSync {
     /// update is sent, if none is.
     pub fn describe(&self, off: Option<&str>) -> String {
         let describe =
-            |TrackedDifference { difference, may_follow, outcome, .. }: &TrackedDifference| {
-                let why = match (outcome, off) {
-                    _ if !difference.is_updatable() => "it is fixed when a topic is created",
+            |TrackedDifference { difference, why_kept, outcome, .. }: &TrackedDifference| {
+                let why = match (outcome, why_kept.or(off)) {
                     (_, Some(why)) => why,
-                    _ if !may_follow => "a lower limit could delete other writers' messages",
                     (Some(Ok(())), _) => return None,
                     (Some(Err(why)), _) => why.as_str(),
                     (None, _) => "a lower limit is applied after reset_grace",

@@ -111,10 +111,22 @@ impl Difference {
         self.is_updatable() && values.is_some_and(|(new, old)| new < old)
     }
 
-    /// Whether a mirror that syncs options applies upstream's value. One that accepts other
-    /// writers' messages at its destination must not delete them.
-    pub fn may_follow(&self, plan: &MirrorPlan) -> bool {
-        self.is_updatable() && !(self.lowers_a_limit() && accepts_other_messages(plan))
+    /// Why the mirror does not apply upstream's value, or `None` if it does. `syncs` is the topic's
+    /// `sync_topic_options`. A higher limit is applied regardless of it, because the copy would
+    /// otherwise drop messages that upstream keeps.
+    pub fn why_kept(&self, plan: &MirrorPlan, syncs: bool) -> Option<&'static str> {
+        let is_limit = matches!(self.key, "message_expiry" | "max_topic_size");
+        if !self.is_updatable() {
+            Some("it is fixed when a topic is created")
+        } else if is_limit && !self.lowers_a_limit() {
+            None
+        } else if !syncs {
+            Some("sync_topic_options is off")
+        } else if is_limit && accepts_other_messages(plan) {
+            Some("a lower limit could delete other writers' messages")
+        } else {
+            None
+        }
     }
 
     /// A value of this option as a configuration file would have it.

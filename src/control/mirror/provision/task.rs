@@ -496,7 +496,9 @@ impl MirrorTask {
             // The watcher does not cover a topic that does not exist yet.
             let is_watched = machine.awaited_topic_count() == 0;
             let complete_at = if is_watched { search.complete_at() } else { search.found_at() };
-            let loss = complete_at.map(FailoverLoss::since);
+            let own = status.feeds.iter().filter(|feed| feed.source == self.plan.key);
+            let messages: u64 = own.map(|feed| machine.dropped_messages(feed)).sum();
+            let loss = complete_at.map(|at| FailoverLoss { messages, ..FailoverLoss::since(at) });
             status.losses.push((self.plan.key.clone(), loss));
         }
         if !self.plan.selection.patterns.is_empty() {

@@ -184,7 +184,7 @@ impl<'a> DryRunInput<'a> {
             key: it.key,
             upstream: it.readable(&it.upstream),
             destination: it.readable(&it.destination),
-            changed: syncs && it.may_follow(self.plan) && problem.is_none(),
+            changed: it.why_kept(self.plan, syncs).is_none() && problem.is_none(),
         };
         let options = found.iter().map(option).collect();
         let destination = self.mirror.inventory.reached(&self.plan.to.key);

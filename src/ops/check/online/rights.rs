@@ -86,13 +86,22 @@ impl<'a> Needs<'a> {
             let up = self.look(&plan.from.key, &topic.upstream);
             if let (Some(TopicLookup::Found(up)), Some(TopicLookup::Found(down))) =
                 (up, self.look(&plan.to.key, &topic.downstream))
-                && plan.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
             {
+                let syncs =
+                    plan.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic));
+                let is_applied = |it: &Difference| it.why_kept(plan, syncs).is_none();
+                let is_due = differences(up, down).iter().any(is_applied);
+                if !syncs && !is_due {
+                    continue;
+                }
                 let before = self.findings.len();
                 let action = "update its options";
-                let instead = ", or set sync_topic_options = false";
+                let instead = match is_due {
+                    true => ", or change its options by hand",
+                    false => ", or set sync_topic_options = false",
+                };
                 self.need(&plan.to.key, &topic.downstream, Right::ManageTopic, action, instead);
-                if !differences(up, down).iter().any(Difference::is_updatable) {
+                if !is_due {
                     self.warn_from(before);
                 }
             }

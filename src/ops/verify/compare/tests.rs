@@ -275,7 +275,8 @@ fn every_offset_is_counted_once_whatever_is_left_out() {
                 log.expire(*start);
             }
         });
-        assert_eq!(difference, None, "{seed}");
+        let is_dropped = |it: &MessageDifference| it.detail.contains("still holds");
+        assert!(difference.as_ref().is_none_or(is_dropped), "{seed}: {difference:?}");
         let MessageTally { compared, expired, sampled_out, before_since, .. } = tally;
         assert_eq!(compared + expired + sampled_out + before_since, copies, "{seed}");
     }
@@ -307,6 +308,17 @@ fn a_short_log_is_a_difference_on_either_side() {
     mirror.up.expire(30);
     mirror.down.cut(20);
     assert_eq!(mirror.different(ALL), (Some(29), Some(29), DifferingField::MissingCopy));
+}
+
+#[test]
+fn a_copy_may_expire_only_where_upstream_has_expired_too() {
+    let mut mirror = Mirror::of(30);
+    mirror.down.expire(10);
+    assert_eq!(mirror.different(ALL), (Some(0), Some(0), DifferingField::MissingCopy));
+    mirror.up.expire(9);
+    assert_eq!(mirror.different(ALL), (Some(9), Some(9), DifferingField::MissingCopy));
+    mirror.up.expire(10);
+    assert_eq!(mirror.equal(ALL).expired, 10);
 }
 
 #[test]

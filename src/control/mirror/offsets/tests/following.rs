@@ -171,11 +171,27 @@ fn a_purge_that_the_feed_has_not_followed_rewinds_nothing_and_is_no_obstacle() {
 }
 
 #[test]
-fn receipts_end_with_the_setting_and_a_synced_group_is_adopted_when_it_returns() {
+fn a_client_is_not_overtaken_under_the_default_policy() {
+    for is_synced_first in [true, false] {
+        let mut servers = Servers::new();
+        if is_synced_first {
+            servers.pass(false, |_, _| None);
+        }
+        *servers.g(Side::Downstream) = Group { offset: Some(15), consumers: 1, is_joined: false };
+        servers.g(Side::Upstream).offset = Some(8);
+        servers.pass(false, |_, _| None);
+        servers.g(Side::Downstream).consumers = 0;
+        let report = servers.pass(false, |_, _| None);
+        assert_eq!(report.groups[0].outcome, OffsetSyncOutcome::Used);
+        assert_eq!(servers.g(Side::Downstream).offset, Some(15));
+    }
+}
+
+#[test]
+fn receipts_outlast_a_change_of_the_policy() {
     let mut servers = Servers::followed();
     servers.pass(false, |_, _| None);
-    assert_eq!(servers.groups[1].len(), 1);
-    servers.follow();
+    assert_eq!(servers.groups[1].len(), 2);
     servers.follow();
     assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
     servers.groups[0].clear();

@@ -30,24 +30,37 @@ fn updates(fleet: &Fleet) -> usize {
 }
 
 #[test]
-fn patterns_follow_by_default_and_every_other_difference_is_reported_once() {
+fn a_raised_limit_is_followed_under_every_setting() {
+    for prefix in [Some(""), None] {
+        for sync in [None, Some(false), Some(true)] {
+            let mut fleet = copied(prefix, sync);
+            assert_eq!(change(&mut fleet, 720, 120), 720);
+            assert_eq!(fleet.reasons(0), [""; 0]);
+        }
+    }
+}
+
+#[test]
+fn patterns_follow_a_lower_limit_by_default_and_every_other_difference_is_reported_once() {
     let pattern = Some("");
     let listed = None;
     let cases = [
-        (pattern, None, 720),
+        (pattern, None, 1),
         (pattern, Some(false), 24),
         (listed, None, 24),
-        (listed, Some(true), 720),
+        (listed, Some(true), 1),
     ];
     for (prefix, sync, hours) in cases {
         let mut fleet = copied(prefix, sync);
-        assert_eq!(change(&mut fleet, 720, 120), hours);
-        assert_eq!(fleet.daemons[0].notices.len(), 1, "{:?}", fleet.daemons[0].notices);
+        assert_eq!(change(&mut fleet, 1, 120), hours);
+        // A limit that is applied is reported before and after reset_grace too.
+        let notices = if hours == 24 { 1 } else { 3 };
+        assert_eq!(fleet.daemons[0].notices.len(), notices, "{:?}", fleet.daemons[0].notices);
         let findings = fleet.daemons[0].machine.findings();
         assert_eq!(findings.len(), usize::from(hours == 24));
         for Condition { status, detail, .. } in findings.into_iter().map(|it| it.condition) {
             assert_eq!(status, Status::Running);
-            assert!(detail.contains("720h upstream and 24h at the destination"), "{detail}");
+            assert!(detail.contains("1h upstream and 24h at the destination"), "{detail}");
         }
         change(&mut fleet, hours, 6);
         assert_eq!(fleet.reasons(0), [""; 0]);
@@ -123,7 +136,7 @@ fn a_mirror_that_accepts_other_messages_raises_a_limit_and_never_lowers_one() {
             let destination = "2".into();
             let found = vec![Difference { key: "message_expiry", upstream, destination }];
             let mut sync = OptionSync::default();
-            sync.handle_lookup(Millis(0), found, &plan);
+            sync.handle_lookup(Millis(0), found, &plan, true);
             assert_eq!(sync.poll(Millis(3_600_000)), follows);
             assert_eq!(sync.describe(None).contains("other writers"), !follows);
         }
