@@ -408,7 +408,7 @@ mod tests {
             ("10.0.0.1:1", "192.0.2.1:1", StatusCode::FORBIDDEN),
         ] {
             let service = guarded(&routes, &guard, local.parse().unwrap(), peer.parse().unwrap());
-            let request = axum::http::Request::new(axum::body::Body::empty());
+            let request = http::Request::new(axum::body::Body::empty());
             let reply = runtime.block_on(hyper::service::Service::call(&service, request));
             assert_eq!(reply.unwrap().status(), status, "{local} {peer}");
         }

@@ -226,7 +226,7 @@ fn other_order(table: &TableName, condition: Option<&str>) -> Fix {
 }
 
 /// The layout of the table when it is read in key order.
-fn layout_in_key_order(
+pub(crate) fn layout_in_key_order(
     table: &TableName,
     filter: &ColumnFilter,
     answer: &[Rows],

@@ -43,7 +43,7 @@ async fn judge_tables(
     for (table, publication) in tables.filter(|(table, _)| !is_excluded(table)) {
         let filter = source.delivery.columns.filter(std::slice::from_ref(&table));
         let answer = rows(link, catalog::describe_sql(&table, publication, version)).await?;
-        match catalog::validate(&table, &filter, &answer) {
+        match catalog::layout_in_key_order(&table, &filter, &answer) {
             Err(finding) if finding.code == "snapshot_standby" => return Err(finding),
             // Set-up reports a table that is missing.
             Err(finding) if finding.code != "snapshot_table" => findings.push(finding),
