@@ -9,6 +9,9 @@ use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
 use super::selection::NamePattern;
 use crate::batch::SourceKey;
 
+/// The most bytes of a name in Postgres.
+pub(crate) const MAX_IDENTIFIER_BYTES: usize = 63;
+
 /// `[sources.<key>]` of `kind = "postgres_cdc"`, apart from the settings of its delivery.
 #[derive(Clone, Debug)]
 pub(crate) struct CaptureSettings {
@@ -59,6 +62,19 @@ pub(crate) struct CaptureSettings {
     pub message_prefixes: Vec<String>,
     /// The lease of the group that shares the capture. The member sets it.
     pub lease: Option<std::time::Duration>,
+}
+
+impl CaptureSettings {
+    /// A table is read in chunks, and only its UPDATE delivers a row that moves into a chunk that
+    /// was already read. The rows of an outbox are events, which keep their keys.
+    pub fn snapshots_miss_moves(&self) -> bool {
+        !self.operations.update && !matches!(self.envelope, EnvelopePlan::Column { .. })
+    }
+
+    /// Whether snapshots could miss rows, and the source has not accepted that.
+    pub fn refuses_snapshots(&self) -> bool {
+        self.snapshots_miss_moves() && !self.accepted_risks.has(super::Risk::SnapshotWithoutUpdates)
+    }
 }
 
 /// How upstream retains data that was read. It follows from the kind of source and cannot be
@@ -361,7 +377,7 @@ fn identifier(text: &str) -> Result<(String, &str), &'static str> {
     if name.is_empty() {
         return Err("an empty name");
     }
-    if name.len() > 63 || name.contains('\0') {
+    if name.len() > MAX_IDENTIFIER_BYTES || name.contains('\0') {
         return Err("a name that Postgres cannot have (1 to 63 bytes, no NUL)");
     }
     Ok((name, rest))

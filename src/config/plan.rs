@@ -18,6 +18,7 @@ use super::iggy_connectors::{self, RefusedSource};
 use super::routed::RoutedPlan;
 use super::selection::Selection;
 use crate::batch::{SourceKey, TopicName};
+use crate::clear_text::CredentialGuard;
 use crate::secret::Secret;
 use crate::time::Timestamp;
 
@@ -161,6 +162,8 @@ pub(crate) struct AdminPlan {
     pub token: Option<AdminToken>,
     /// `None` if it serves plain HTTP.
     pub tls: Option<super::http::listener::TlsFiles>,
+    /// The addresses over which it answers requests.
+    pub guard: CredentialGuard,
 }
 
 /// `[clusters.<key>]`.
@@ -275,6 +278,7 @@ pub struct MirrorPlan {
     /// The patterns that add further topics. Each topic that they find gets a copy of the plan.
     pub(crate) selection: Arc<Selection>,
     /// `None` syncs the options of the topics that a pattern adds, and not those of listed ones.
+    /// A raised limit is followed in any case.
     pub(crate) sync_topic_options: Option<bool>,
     /// How often the offsets of consumer groups are copied, if they are.
     pub(crate) sync_consumer_offsets: Option<Duration>,

@@ -12,8 +12,8 @@ use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
-    AcceptedRisks, CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy,
-    PayloadFormat, Risk, TableName, TableSelection,
+    AcceptedRisks, CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, MAX_IDENTIFIER_BYTES,
+    Operations, PartitionBy, PayloadFormat, Risk, TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -31,10 +31,6 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
     let has_initial_snapshot = policy(section, "snapshot", &[("never", false), ("initial", true)]);
-    let is_outbox = section.has("payload_column");
-    if has_initial_snapshot && !is_outbox && operations.is_some_and(|it| !it.update) {
-        refuse_snapshot_without_updates(section);
-    }
     let max_repair_bytes = read_max_repair_bytes(section, has_initial_snapshot);
     let keeps_removed_partitions =
         policy(section, "on_partition_removed", &[("repair", false), ("keep_rows", true)]);
@@ -85,20 +81,18 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         message_prefixes,
         lease: None,
     };
+    if has_initial_snapshot && capture.refuses_snapshots() {
+        refuse_snapshot_without_updates(section);
+    }
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
 }
 
-/// A table is read in chunks, so only its UPDATE delivers a row that moves into an earlier chunk.
 fn refuse_snapshot_without_updates(section: &Section<'_>) {
-    let risk = Risk::SnapshotWithoutUpdates;
-    if AcceptedRisks::read(section).has(risk) {
-        return;
-    }
     let seen = "capture_operations lacks UPDATE, so a snapshot misses a row whose key is changed \
                 meanwhile, or any updated row of a table without a key";
     let remedy = "give each table a replica identity, and then add UPDATE to capture_operations \
                   and to the publication";
-    let advice = AcceptedRisks::advice(risk, remedy, section);
+    let advice = AcceptedRisks::advice(Risk::SnapshotWithoutUpdates, remedy, section);
     section.fail("snapshot", words(seen, "a capture of UPDATE", advice));
 }
 
@@ -288,7 +282,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     };
     let slot = slot.and_then(|text| {
         let fits = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_');
-        if (1..=63).contains(&text.value.len()) && text.value.bytes().all(fits) {
+        if (1..=MAX_IDENTIFIER_BYTES).contains(&text.value.len()) && text.value.bytes().all(fits) {
             return Some(text.value);
         }
         let seen = format!("{:?} is not a valid slot name", short(&text.shown));
@@ -303,7 +297,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     };
     let publication = publication.and_then(|text| {
         let name = &text.value;
-        if (1..=63).contains(&name.len()) && !name.contains('\0') {
+        if (1..=MAX_IDENTIFIER_BYTES).contains(&name.len()) && !name.contains('\0') {
             return Some(text.value);
         }
         let seen = format!("{:?} is not a valid publication name", short(&text.shown));

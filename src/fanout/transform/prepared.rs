@@ -139,6 +139,7 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     #[cold]
     fn refuse_as_undecided(&mut self, cause: Cause) {
         if self.written_rule_index().is_some() {
+            // The message is refused in any case, so further doubts would change nothing.
             self.decisions.choice = self.route.choose_by_keys(&self.source_message);
         }
         self.decisions.unreadable_and_refused.get_or_insert(UnreadablePayload::of_routing(cause));
@@ -552,7 +553,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// too large to read.
     pub fn unread(route: &'r BoundRoute, message: M) -> TransformedMessage<'r, M> {
         let mut unread = TransformedMessage::untransformed(route, message);
-        unread.decisions.choice = route.choose_by_keys(&unread.source_message);
+        let TransformDecisions { choice, doubts, .. } = &mut unread.decisions;
+        *choice = route.choose_by_keys_with_doubts(&unread.source_message, doubts);
         unread
     }
 
@@ -649,6 +651,10 @@ impl<M: SourceMessage> SourceMessage for TransformedMessage<'_, M> {
 
     fn payload_defect(&self, error: &M::Error) -> Option<PayloadDefect> {
         self.source_message.payload_defect(error)
+    }
+
+    fn check_text(&self) -> Result<(), M::Error> {
+        self.source_message.check_text()
     }
 
     fn mark_held(&mut self) {

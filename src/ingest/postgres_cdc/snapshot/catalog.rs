@@ -2,9 +2,9 @@
 //!
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
-use crate::config::{ColumnFilter, Operations, TableName};
+use crate::config::{CaptureSettings, ColumnFilter, Risk, TableName};
 use crate::ingest::postgres::finding;
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::deferrable_key::{DEFERRABLE_KEY, DeferrableKey};
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
@@ -62,20 +62,17 @@ pub(crate) struct KeyColumn {
     pub operator_schema: String,
 }
 
-/// The warning for a snapshot of `table` by a capture that leaves out UPDATE. The table is read in
-/// chunks, and only its UPDATE delivers a row that moves into a part that was already read.
-pub(crate) fn missed_moves(operations: Operations, table: &str) -> Option<Finding> {
+/// The risk of a snapshot of `table` by a capture that [misses rows which
+/// move](CaptureSettings::snapshots_miss_moves).
+pub(crate) fn missed_moves(plan: &CaptureSettings, table: &TableName) -> Finding {
     let found = format!(
         "capture_operations lacks UPDATE, so the snapshot of {table} misses a row whose key is \
          changed meanwhile, or any updated row if the table has no key"
     );
-    let suspend = "if the application makes such updates, suspend them until the snapshot is done";
-    let fix = Fix::from(suspend)
-        .or("give the table a replica identity, and add UPDATE to capture_operations and to the \
-         publication");
-    let wanted = "a capture of UPDATE, or no such updates during a snapshot";
-    (!operations.update)
-        .then(|| Finding::new(Level::Warning, "snapshot_without_updates", found, wanted, fix))
+    let fix = "give the table a replica identity, and then add UPDATE to capture_operations and to \
+               the publication";
+    let risk = Risk::SnapshotWithoutUpdates;
+    Finding::of_risk(risk, &plan.accepted_risks, found, "a capture of UPDATE", fix)
 }
 
 /// Lists the tables whose changes the stream has.
@@ -188,14 +185,14 @@ const ORDER_SCHEMA: &str = "SELECT s.nspname FROM pg_catalog.pg_opclass o \
     JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod WHERE m.amname = 'btree' \
     AND o.opcdefault AND o.opcintype = t.base_oid LIMIT 1";
 
-/// As [`validate`], for a snapshot that may have an order column.
-pub(crate) fn validate_ordered(
+/// The layout in the answer to [`describe_sql`], or why `snapshot` cannot read the table.
+pub(crate) fn validate(
     table: &TableName,
     filter: &ColumnFilter,
     snapshot: &TableSnapshot,
     answer: &[Rows],
 ) -> Result<SnapshotLayout, Finding> {
-    let layout = validate(table, filter, answer)?;
+    let layout = layout_in_key_order(table, filter, answer)?;
     let Some(name) = snapshot.reading.order_by.as_deref() else { return Ok(layout) };
     let is_read = layout.columns.iter().any(|column| column.is_read && column.name == name);
     let Some(row) = records(WHAT, answer).find(|row| is_read && row.value("column") == Some(name))
@@ -228,8 +225,8 @@ fn other_order(table: &TableName, condition: Option<&str>) -> Fix {
         .or(format!("if the order does not matter, replace it with `{command}`"))
 }
 
-/// The layout in the answer to [`describe_sql`], or why the table cannot be read.
-pub(crate) fn validate(
+/// The layout of the table when it is read in key order.
+pub(crate) fn layout_in_key_order(
     table: &TableName,
     filter: &ColumnFilter,
     answer: &[Rows],
