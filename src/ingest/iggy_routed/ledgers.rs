@@ -36,12 +36,18 @@ impl TopicLedgers {
         }
     }
 
-    /// Adds the ledgers that know more than their cursors to the `acked` position.
-    pub fn save_with(&self, acked: &mut TopicPosition) {
+    /// Adds the ledgers that know more than their cursors to the `acked` position, as far as they
+    /// fit into `room` bytes.
+    pub fn save_with(&self, acked: &mut TopicPosition, room: &mut usize) {
         let ledgers = self.by_partition.iter().filter(|(id, ledger)| {
             self.endings == acked.endings && ledger.knows_more_than(acked.cursor(**id).next)
         });
-        acked.ledgers = ledgers.map(|(id, it)| (*id, it.encode(UnixMicros(0)))).collect();
+        let encoded = ledgers.map(|(id, ledger)| (*id, ledger.encode(UnixMicros(0))));
+        acked.ledgers = BTreeMap::from_iter(encoded.take_while(|(_, bytes)| {
+            // The partition and the length take at most 5 bytes.
+            *room = room.saturating_sub(bytes.len() + 5);
+            *room > 0
+        }));
     }
 
     /// The ledger of a partition, unless its copy has no first offset yet.

@@ -661,7 +661,21 @@ fn a_checkpoint_with_witnesses_is_frozen() {
     let saved = Checkpoint::Opaque(saved);
     let position = MirrorPosition::decode(&saved).unwrap();
     let [read, emptied] = [0, 1].map(|partition| position.cursor(0, partition));
-    assert_eq!((read.reply.appended_at, read.backlog(), emptied.witness().start), (100, 15, 8));
+    assert_eq!((read.reply.appended_at, read.reply.end, emptied.witness().start), (100, 20, 8));
+    assert_eq!(position.checkpoint(), saved);
+}
+
+#[test]
+fn a_checkpoint_with_ledgers_begins_with_the_one_that_an_earlier_release_reads() {
+    let earlier = include_bytes!("../../../tests/golden/state/v1.iggy_routed_witness");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state/v1.mirror_ledger");
+    let ledger = std::fs::read(path).unwrap();
+    let bytes = [earlier, &[1, 1, 0, ledger.len() as u8][..], &ledger].concat();
+    let display = "s/t/0=5 s/t/1=8".to_owned();
+    let saved = OpaqueCheckpoint { kind: "iggy_routed".into(), version: 1, bytes, display };
+    let saved = Checkpoint::Opaque(saved);
+    let position = MirrorPosition::decode(&saved).unwrap();
+    assert_eq!(position.topics[0].ledgers[&0], ledger);
     assert_eq!(position.checkpoint(), saved);
 }
 

@@ -1,12 +1,19 @@
 //! State files: any bytes are either refused, or decode to a state that survives a round trip.
 
+use crate::ingest::iggy::ledger::Ledger;
 use crate::statefile::StateFile;
 use crate::statefile::format::{BLOCK, HEADER_LEN, LATEST_VERSION, MAGIC, decode};
 use crate::statefile::names::file_name;
+use crate::time::UnixMicros;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-/// `data` as a file, and as the body of one whose header fits, in each version.
+/// `data` as a file, and as the body of one whose header fits, in each version. Also as the ledger
+/// of a partition.
 pub fn file(data: &[u8]) {
+    if let Some(ledger) = Ledger::decode(data) {
+        let again = Ledger::decode(&ledger.encode(UnixMicros(0))).expect("what was encoded");
+        assert_eq!(again.balance(), ledger.balance());
+    }
     again(decode(data, "state"));
     let body = data.get(HEADER_LEN..).filter(|_| data.starts_with(&MAGIC)).unwrap_or(data);
     let length = data.get(16..24).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
