@@ -40,11 +40,6 @@ impl Witness {
         }
     }
 
-    /// An end offset that the log has certainly reached.
-    pub fn proven_end(&self) -> u64 {
-        self.message.map_or(0, |message| message.offset.saturating_add(1)).max(self.start)
-    }
-
     /// Takes the append time of a message of the log. The latest time is kept, because a server's
     /// clock can go back at a restart.
     pub fn handle_append_time(&mut self, seen: AppendTime) {

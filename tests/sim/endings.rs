@@ -4,7 +4,8 @@
 //!
 //! * The destination holds only beginnings of mirrored logs, one after another.
 //! * `seen = copied + lost` at rest, where `seen` comes from upstream's replies. No log is trimmed
-//!   here, so only a message that came and went between two looks may be missing.
+//!   here, so a message may be missing only if it came and went between two looks, or if its log
+//!   was purged before any copy and no lookup has shown a shorter one.
 //! * A feed never dates an end offset that leaves out an older message. The loss in a failover is
 //!   computed from that date.
 
@@ -37,6 +38,7 @@ const LAG_SHOWN: u64 = 12_000;
 struct Life {
     /// When each message became visible under [`NAME`], by the daemon's clock.
     written_at: Vec<u64>,
+    is_purged: bool,
 }
 
 struct Trial {
@@ -159,6 +161,7 @@ impl Trial {
     fn purge(&mut self) {
         let count = [0, 3, self.overshoot(), self.overshoot()][self.sim.rng.usize(0..4)];
         self.sim.world.story.tell(|| "the topic is purged".into());
+        self.life().is_purged = true;
         self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
         self.begin_life();
         self.write(count);
@@ -328,7 +331,10 @@ impl Trial {
         let mut seen_lost = 0;
         for (log, life) in self.lives[..self.lives.len() - 1].iter().enumerate() {
             lost += life.written_at.len() as u64 - copied[log];
-            seen_lost += self.sim.world.sightings.seen(log, u64::MAX).saturating_sub(copied[log]);
+            let sightings = &self.sim.world.sightings;
+            if copied[log] > 0 || !life.is_purged || sightings.is_shown_shorter(log, log + 1) {
+                seen_lost += sightings.seen(log, u64::MAX).saturating_sub(copied[log]);
+            }
         }
         let (certain, suspected) = self.reported();
         let reported = certain + suspected;

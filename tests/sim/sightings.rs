@@ -16,7 +16,7 @@ use crate::iggy_wire::{Polled, Reply, Request};
 use crate::sim::cluster::Cluster;
 
 /// A lookup does not identify a log. The daemon has this many microseconds to poll a log that it
-/// sees for the first time.
+/// sees for the first time, or whose growth a lookup has shown.
 pub const IDENTIFY_TIME: u64 = 1_000_000;
 /// The daemon has this many microseconds to save what it has seen. A kill may undo a younger look.
 pub const SAVE_TIME: u64 = 2_000_000;
@@ -72,15 +72,24 @@ impl Sightings {
     /// The complete looks at a log.
     pub fn looks(&self, log: usize) -> &[Look] {
         let SightedLog { looks, ended_at } = &self.logs[log];
-        let first = looks.iter().find(|look| look.end > 0);
-        let is_glimpse = first.zip(*ended_at).is_some_and(|(it, end)| end < it.at + IDENTIFY_TIME);
-        if is_glimpse { &[] } else { looks }
+        let is_late = |look: &Look| ended_at.is_some_and(|end| end < look.at + IDENTIFY_TIME);
+        if looks.iter().find(|look| look.end > 0).is_some_and(is_late) {
+            return &[];
+        }
+        let last = looks.iter().rposition(|look| look.has_messages || !is_late(look));
+        &looks[..last.map_or(0, |last| last + 1)]
     }
 
     /// The highest end of a log that a reply has shown before `time`.
     pub fn seen(&self, log: usize, time: u64) -> u64 {
         let earlier = self.looks(log).iter().filter(|look| look.at < time);
         earlier.map(|look| look.end).max().unwrap_or(0)
+    }
+
+    /// Whether a complete look has shown `log` shorter than the `previous` one.
+    pub fn is_shown_shorter(&self, previous: usize, log: usize) -> bool {
+        let old_end = self.seen(previous, u64::MAX);
+        self.looks(log).iter().any(|look| look.end < old_end)
     }
 
     fn is_watched(&self, stream: &str, topic: &str) -> bool {

@@ -16,6 +16,11 @@ use crate::ingest::io::{Action, SourceCtx};
 use crate::status::reason;
 use crate::time::UnixMicros;
 
+/// The room for ledgers within the 1 MiB of a checkpoint that has the most cursors (I5).
+pub(super) const MAX_SAVED_BYTES: usize = 256 << 10;
+/// The part of it that is kept for the ledgers that know more than a creation time.
+const BACKLOG_BYTES: usize = MAX_SAVED_BYTES / 2;
+
 #[derive(Default)]
 pub(super) struct TopicLedgers {
     by_partition: BTreeMap<u32, Ledger>,
@@ -36,18 +41,17 @@ impl TopicLedgers {
         }
     }
 
-    /// Adds the ledgers that know more than their cursors to the `acked` position, as far as they
-    /// fit into `room` bytes.
+    /// Adds the ledgers to the `acked` position, as far as they fit into `room` bytes.
     pub fn save_with(&self, acked: &mut TopicPosition, room: &mut usize) {
-        let ledgers = self.by_partition.iter().filter(|(id, ledger)| {
-            self.endings == acked.endings && ledger.knows_more_than(acked.cursor(**id).next)
-        });
-        let encoded = ledgers.map(|(id, ledger)| (*id, ledger.encode(UnixMicros(0))));
-        acked.ledgers = BTreeMap::from_iter(encoded.take_while(|(_, bytes)| {
-            // The partition and the length take at most 5 bytes.
-            *room = room.saturating_sub(bytes.len() + 5);
-            *room > 0
-        }));
+        for (id, ledger) in self.by_partition.iter().filter(|_| self.endings == acked.endings) {
+            let has_backlog = ledger.knows_more_than(acked.cursor(*id).next);
+            if *room > 0 && (has_backlog || (ledger.is_looked_up() && *room > BACKLOG_BYTES)) {
+                let bytes = ledger.encode(UnixMicros(0));
+                // The partition and the length take at most 5 bytes.
+                *room = room.saturating_sub(bytes.len() + 5);
+                acked.ledgers.insert(*id, bytes);
+            }
+        }
     }
 
     /// The ledger of a partition, unless its copy has no first offset yet.
@@ -68,6 +72,8 @@ impl TopicLedgers {
         info: Option<&TopicInfo>,
         by: &Observer<'_>,
     ) {
+        // Nothing checks which node has answered, so only polls may raise an end in a cluster.
+        let by = &Observer { is_chosen_node: false, ..*by };
         for (&id, cursor) in &saved.partitions {
             let Some(ledger) = self.get(saved, id) else { continue };
             let before = ledger.balance();
@@ -137,7 +143,11 @@ pub(super) fn report_losses(
     name: &TopicName,
     ledger: &mut Ledger,
 ) -> Option<u64> {
-    let losses = ledger.take_losses(|_| true).into_iter();
+    // The policy reports a loss of unknown size, once for a whole topic. A deletion has no policy.
+    let is_first = ledger.partition() == 0;
+    let is_due =
+        |loss: &LogLoss| loss.count() > 0 || (is_first && loss.cause == LossCause::Deleted);
+    let losses = ledger.take_losses(|_| true).into_iter().filter(is_due);
     let counts = losses.map(|loss| report_loss(cx, name, ledger.partition(), &loss));
     counts.reduce(u64::saturating_add).inspect(|_| cx.request(Action::Save))
 }

@@ -31,8 +31,6 @@ use crate::time::{Millis, UnixMicros};
 
 /// The limit on an ordinary reply. A topic with a thousand partitions takes a tenth of it.
 pub(super) const USUAL_REPLY: u64 = 1 << 20;
-/// This leaves room for the most cursors within the 1 MiB of a checkpoint (I5).
-const MAX_SAVED_LEDGER_BYTES: usize = 256 << 10;
 
 /// A request. A topic goes by its index in the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,7 +126,7 @@ impl UpstreamSession {
     }
 
     pub fn save_ledgers_with(&self, acked: &mut MirrorPosition) {
-        let mut room = MAX_SAVED_LEDGER_BYTES;
+        let mut room = super::ledgers::MAX_SAVED_BYTES;
         for topic in &self.topics {
             topic.ledgers.save_with(&mut acked.topics[topic.place], &mut room);
         }

@@ -201,6 +201,8 @@ pub fn a_backlog_ends_just_before_a_cutover_or_a_restart(engine: Engine) {
     let endings: [(usize, fn(&mut Trial)); 2] = [(100, Trial::delete), (0, Trial::purge)];
     let interruptions: [fn(&mut Trial); 3] = [Trial::cut_over, Trial::stop, Trial::kill];
     for (copied, end_log) in endings {
+        // A routed mirror sees nothing during a pause, so it can only suspect a loss.
+        let count = if engine == Engine::Plain { 500 } else { u64::from(copied > 0) };
         for interrupt in interruptions {
             let mut trial = with_backlog(setup, copied);
             end_log(&mut trial);
@@ -208,7 +210,8 @@ pub fn a_backlog_ends_just_before_a_cutover_or_a_restart(engine: Engine) {
             trial.run_for(5000);
             interrupt(&mut trial);
             trial.start();
-            assert_reports(&mut trial, 500);
+            trial.set_paused(false);
+            assert_reports(&mut trial, count);
             trial.await_balance();
         }
     }
@@ -220,7 +223,7 @@ fn remove_second_partition(trial: &mut Trial) {
 }
 
 pub fn a_partition_with_a_backlog_is_removed(engine: Engine) {
-    for is_cut_over in [false, true] {
+    for is_restarted in [false, true] {
         let setup = Setup { reset_grace: LONG_GRACE, ..both_policies(engine)[0] };
         let mut trial = Trial::with_copy(setup, 100);
         trial.set_paused(true);
@@ -230,10 +233,11 @@ pub fn a_partition_with_a_backlog_is_removed(engine: Engine) {
         remove_second_partition(&mut trial);
         trial.set_paused(false);
         trial.run_for(5000);
-        if is_cut_over {
-            trial.cut_over();
+        if is_restarted {
+            trial.stop();
+            trial.start();
         }
-        assert_reports(&mut trial, 500);
+        assert_reports(&mut trial, if engine == Engine::Plain { 500 } else { 1 });
     }
 }
 

@@ -8,8 +8,9 @@
 //! and `waiting` from the losses and the lag that a user reads. `owed_from` follows the start
 //! policy for the first log, and is 0 for every later one. Reports name no log, so only sums count.
 //!
-//! A missing message has one of two excuses. It came and went between two looks, so that it is no
-//! part of `seen`, or retention has hidden the end of its log ([`Oracle::hidden_position`]).
+//! A missing message has one of three excuses. It came and went between two looks, so that it is no
+//! part of `seen`, or retention has hidden the end of its log ([`Oracle::hidden_position`]), or a
+//! log of which nothing was copied was purged and has regrown ([`Oracle::has_regrown_unseen`]).
 //! Besides, no message is copied twice, out of order or from before the start ([`Repeats`]).
 
 use std::collections::BTreeSet;
@@ -267,7 +268,8 @@ impl Oracle {
             let message = self.describe(entry.serial);
             assert!(as_of <= entry.appended_at, "a lag of 0 hides {message}: {report:?}");
         }
-        if report.condition.status == Status::Running {
+        // The report of an ended log may wait for the news of a rename, or for a majority.
+        if report.condition.status == Status::Running && as_of > self.life().began_at + NOTICE {
             let uncopied = self.uncopied(sightings, as_of).len() as u64;
             let lost = total(ledger);
             assert!(uncopied <= lost, "a lag of 0 forgets {uncopied}, of which {lost} are lost");
@@ -338,6 +340,7 @@ impl Oracle {
                 owed_from = position.max(offsets.start);
                 offsets.end = offsets.end.min(owed_from);
             }
+            owed.pop_if(|(previous, _)| self.has_regrown_unseen(sightings, *previous, log));
             owed.push((log, owed_from..sightings.seen(log, time)));
         }
         let mut uncopied = BTreeSet::new();
@@ -366,6 +369,15 @@ impl Oracle {
         };
         let is_hidden = old.creation == new.creation && !sightings.looks(log).iter().any(reveals);
         is_hidden.then(|| self.position(old))
+    }
+
+    /// Whether no lookup can tell `log` from the `previous` one, of which nothing was copied. The
+    /// mirror keeps a witness only for the log that has its position.
+    fn has_regrown_unseen(&self, sightings: &Sightings, previous: usize, log: usize) -> bool {
+        let old = &self.lives[previous];
+        old.creation == self.lives[log].creation
+            && !old.content.entries.iter().any(|entry| self.is_copied(entry.serial))
+            && !sightings.is_shown_shorter(previous, log)
     }
 
     /// `seen - owed_from - copied - waiting`.

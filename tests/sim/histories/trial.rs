@@ -232,13 +232,15 @@ impl Trial {
         }
     }
 
-    /// Pauses the source as a cutover does. It may never copy again, so whatever is gone must be
-    /// reported without a resume. The caller may undo the cutover with [`Trial::set_paused`].
+    /// Does what a cutover does: it waits while a ledger owes messages, and then pauses the source.
+    /// The caller may undo that with [`Trial::set_paused`].
     pub fn cut_over(&mut self) {
         self.tell("the operator cuts over");
         self.start();
-        self.set_paused(true);
+        self.start_destination();
+        self.set_paused(false);
         self.await_balance();
+        self.set_paused(true);
     }
 
     /// Gives the daemon the time to judge what it has seen, and checks its losses.
@@ -367,9 +369,13 @@ impl Trial {
                 self.oracle.ended_logs() + self.disguises > 0 || self.oracle.other_losses > 0;
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);
         }
+        // A routed mirror makes no requests unless it can deliver.
+        let is_held_up =
+            is_stopped || !self.sim.world.paused.is_empty() || !self.is_destination_up();
+        let is_blind = self.setup.engine == Engine::Routed && is_held_up;
         let east = &self.sim.world.clusters[EAST];
         let is_healthy = east.failed_nodes().is_empty() && east.nodes.iter().all(|node| node.up);
-        if self.sim.daemon.is_none() || !is_healthy {
+        if self.sim.daemon.is_none() || !is_healthy || is_blind {
             self.interrupt_watching();
         }
         let world = &self.sim.world;

@@ -227,7 +227,10 @@ impl Trial {
         let held = self.oracle.held().count() as u64;
         let log = self.log();
         let start = log.earliest();
-        let crash = Crash { lose_tail, ..Crash::default() };
+        // A server continues at the end of the block of offsets that it has reserved.
+        let block = Crash::default().skip;
+        let skip = block - log.next().saturating_sub(1) % block;
+        let crash = Crash { lose_tail, skip, ..Crash::default() };
         log.crash(crash);
         let end = if lose_tail < held { log.stored_end() } else { start };
         // The first reservation of an unused partition skips one more offset.

@@ -174,6 +174,11 @@ impl Ledger {
         self.partition
     }
 
+    /// Whether a lookup has shown when the read log's partition was created.
+    pub fn is_looked_up(&self) -> bool {
+        self.read.as_ref().is_some_and(|log| log.partition.is_some())
+    }
+
     /// Whether the ledger holds anything that a reader's `position` does not imply.
     pub fn knows_more_than(&self, position: u64) -> bool {
         let is_open = |log: &Log| log.seen > position || log.ending.is_some();
@@ -306,6 +311,14 @@ impl Ledger {
         // A log that has kept its length was not touched during the outage.
         self.outage.take_if(|_| row.end() == log.seen);
         log.is_closed = false;
+        if by.may_show_ended_log() {
+            log.partition = Some(row.created_at);
+            return true;
+        }
+        // A hole may show a crash that no connection has.
+        if may_span_hole(log.seen..row.start()) && self.ends_before_outages.is_empty() {
+            self.ends_before_outages.push(log.seen);
+        }
         log.enter(row);
         self.saving.end = None;
         true

@@ -152,6 +152,10 @@ impl World {
             self.ledger.observe_other_log(end);
         }
         observe(|by| self.ledger.observe_lookup(info.as_ref(), by, now));
+        let log = *self.log();
+        if self.exists && self.read + 1 == self.logs.len() && log.copied > 0 {
+            observe(|by| self.ledger.observe_poll(log.end, by, now.mono));
+        }
         self.count(None);
     }
 
