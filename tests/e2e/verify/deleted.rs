@@ -199,6 +199,8 @@ fn kill_before_a_save(rig: &mut Rig, name: &str) -> TopicName {
     let topic = TopicName::new(&rig.topic.stream, name);
     up.create_topic(&topic, 1);
     write(&**up, &topic, 0..5);
+    // The built-in broker has no process id, so only a newer topic can prove a deletion.
+    up.create_topic(&TopicName::new(&rig.topic.stream, "newer"), 1);
     let daemon = rig.mirror();
     await_end(&**down, &topic, 5);
     daemon.stop();

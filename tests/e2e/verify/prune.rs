@@ -95,7 +95,9 @@ fn a_failback_does_not_turn_a_loss_into_a_deletion() {
     let (_daemon, lost) = lose_topic(&rig);
     rig.says(&CUTOVER, 0, &[]);
     rig.says(&FAILBACK, 0, &[]);
-    rig.says(&PRUNE, 1, &["deletion_unproven", "removed 0 of 1"]);
+    let up = &rig.pair.up;
+    eventually(LIMIT, "its return", || when(up.topic(&lost).is_some() && up.end(&lost, 0) == 5));
+    rig.says(&PRUNE, 0, &["no copy of a retired topic"]);
     assert_eq!(rig.pair.down.end(&lost, 0), 5);
 }
 
