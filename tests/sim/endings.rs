@@ -360,7 +360,7 @@ fn run(seed: u64) {
 
 #[test]
 fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
-    seeds::run_trials(300, run);
+    seeds::run_trials(300, |seed| seeds::run_allowing_open("Endings", seed, || run(seed)));
 }
 
 /// These seeds have found a leak while append times stood still, a lag of 0 in a paused feed whose

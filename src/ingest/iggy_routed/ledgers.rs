@@ -115,6 +115,22 @@ impl TopicLedgers {
         counts.reduce(u64::saturating_add)
     }
 
+    /// Reports the expired heads of the logs in `rows`, which follow closed ones and will not be
+    /// read until an operator steps in.
+    pub fn report_heads(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        name: &TopicName,
+        rows: &[PartitionInfo],
+    ) {
+        for row in rows {
+            if let Some(ledger) = self.by_partition.get_mut(&row.id) {
+                ledger.observe_later_start(row.start(), cx.now.mono);
+                report_losses(cx, name, ledger);
+            }
+        }
+    }
+
     /// Begins to count the next log of one partition, or those of another topic.
     pub fn begin_next(&mut self, saved: &mut TopicPosition, only: Option<u32>) {
         self.by_partition.retain(|id, _| only.is_some_and(|only| only != *id));

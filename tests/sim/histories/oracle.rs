@@ -331,7 +331,9 @@ impl Oracle {
     /// `seen - owed_from - copied` of all logs, by the looks before `time`.
     fn uncopied(&self, sightings: &Sightings, time: u64) -> BTreeSet<Serial> {
         let mut owed: Vec<(usize, Range<u64>)> = Vec::new();
-        for log in (0..self.lives.len()).filter(|log| !sightings.looks(*log).is_empty()) {
+        let is_known =
+            |log: &usize| !sightings.looks(*log).is_empty() || self.lives[*log].final_position > 0;
+        for log in (0..self.lives.len()).filter(is_known) {
             let mut owed_from = 0;
             if let Some((previous, offsets)) = owed.last_mut()
                 && let Some(position) = self.hidden_position(sightings, *previous, log)

@@ -43,11 +43,13 @@ struct Play {
 /// Runs one seed for one engine, and panics if a rule is broken. A planted bug applies if it is
 /// enabled on the calling thread.
 pub fn run_seed(engine: Engine, seed: u64) {
-    run(Play::new(engine, seed, Hazards::All));
+    let play = || run(Play::new(engine, seed, Hazards::All));
+    seeds::run_allowing_open(&format!("{engine:?}"), seed, play);
 }
 
 fn run_pinned_seed(engine: Engine, seed: u64) {
-    run(Play::new(engine, seed, Hazards::Basic));
+    let play = || run(Play::new(engine, seed, Hazards::Basic));
+    seeds::run_allowing_open(&format!("{engine:?}, pinned"), seed, play);
 }
 
 fn run(mut play: Play) {

@@ -229,9 +229,13 @@ impl Ledger {
         self.restart_grace_periods();
         let Some(log) = self.read.as_ref().filter(|log| log.ending.is_none()) else { return };
         self.outage = Some((self.outage.map_or(since.0, |(earlier, _)| earlier), None));
-        self.ends_before_outages.retain(|end| (self.position..log.seen).contains(end));
+        self.record_end_before_outage(log.seen);
+    }
+
+    fn record_end_before_outage(&mut self, seen: u64) {
+        self.ends_before_outages.retain(|end| (self.position..seen).contains(end));
         self.ends_before_outages.truncate(MAX_ITEMS - 1);
-        self.ends_before_outages.push(log.seen);
+        self.ends_before_outages.push(seen);
     }
 
     /// Makes the judges begin again, because time without a reply must not count.
@@ -315,11 +319,16 @@ impl Ledger {
             log.partition = Some(row.created_at);
             return true;
         }
-        // A hole may show a crash that no connection has.
-        if may_span_hole(log.seen..row.start()) && self.ends_before_outages.is_empty() {
-            self.ends_before_outages.push(log.seen);
-        }
+        let (before, earlier) = (log.seen, log.earlier);
         log.enter(row);
+        // Until a poll has followed an outage, all its lookups may show the next log.
+        if self.outage.is_some() && row.messages_count > 0 {
+            log.earlier = earlier;
+        }
+        // A hole may show a crash that no connection has.
+        if row.start() > before && may_span_hole(before..row.end()) {
+            self.record_end_before_outage(before);
+        }
         self.saving.end = None;
         true
     }
@@ -352,6 +361,10 @@ impl Ledger {
 
     /// Takes the `end` in the reply to a poll that was tied to the read log.
     pub fn observe_poll(&mut self, end: u64, by: &Observer<'_>, now: Millis) {
+        // Nothing ties the first messages of a log to it.
+        if self.position == 0 && by.may_show_ended_log() {
+            return;
+        }
         // A server may go on reporting an end whose messages are recorded as lost.
         let is_owed = self.read.as_ref().is_some_and(|log| log.owed_end() > end);
         let shown = ShownLog::new(end, None, if is_owed { end } else { u64::MAX });

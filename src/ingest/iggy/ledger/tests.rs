@@ -249,9 +249,6 @@ fn sample() -> Ledger {
 fn the_golden_ledger_keeps_its_bytes_and_its_meaning() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state/v1.mirror_ledger");
     let bytes = sample().encode(UnixMicros(0));
-    if !std::fs::exists(path).unwrap() {
-        std::fs::write(path, &bytes).unwrap();
-    } //TEMP
     let golden = std::fs::read(path).unwrap();
     assert_eq!(bytes, golden);
     let mut ledger = Ledger::decode(&golden).unwrap();

@@ -203,7 +203,8 @@ impl UpstreamSession {
             let topic = &mut self.topics[index];
             let unread = topic.ledgers.close(cx, (name, saved), None, LossCause::Replaced);
             let problem = problem_in(name, None, reason::HISTORY_CHANGED, detail);
-            apply_on_history_changed(&self.plan, cx, problem, unread)?;
+            apply_on_history_changed(&self.plan, cx, problem, unread)
+                .inspect_err(|_| topic.ledgers.report_heads(cx, name, &topic.rows))?;
             topic.ledgers.begin_next(saved, None);
             topic.partitions.clear();
             saved.partitions.clear();

@@ -139,6 +139,13 @@ impl UpstreamSession {
             }
             PollOutcome::CaughtUp => ledger.observe_poll(end, &by, cx.now.mono),
             PollOutcome::NeedsLookup => ledger.observe_first_message(),
+            &PollOutcome::Begins(start) if ledger.balance().end > 0 && !by.may_lag => {
+                if let count @ 1.. = ledger.observe_start(start) {
+                    let name = &self.plan.topics[topic].upstream;
+                    let why = "the first messages have expired since the log was looked up";
+                    report(cx, (POSSIBLE_GAP, count), format!("{name} partition {id}: {why}"));
+                }
+            }
             PollOutcome::Hole(offset) => ledger.observe_hole(next..*offset, cx.now.mono),
             _ => {}
         }
@@ -167,7 +174,15 @@ impl UpstreamSession {
             self.wait(cx.now.mono, topic, id);
             return Ok(None);
         }
+        let balance = self.topics[topic].ledgers.get(saved, id).map(|ledger| ledger.balance());
+        let has_ended = balance.is_some_and(|it| it.is_closed && it.has_other_log());
         match outcome {
+            // Retention has since removed the message that had shown another log.
+            PollOutcome::Expired(_) | PollOutcome::Vanished(_) if has_ended => {
+                let detail = self.about(topic, id, "it has another log than the one that was read");
+                self.end_log(cx, saved, (topic, id), LossCause::Rewritten, detail)?;
+                Ok(Some(saved.cursor(id)))
+            }
             PollOutcome::Records(_)
             | PollOutcome::CaughtUp
             | PollOutcome::Again
@@ -177,15 +192,7 @@ impl UpstreamSession {
                 Ok(None)
             }
             PollOutcome::Anchored(cursor) => Ok(Some(cursor)),
-            PollOutcome::Begins(offset) => {
-                let ledger = self.topics[topic].ledgers.get(saved, id);
-                let owed = ledger.filter(|ledger| ledger.balance().end > 0);
-                if let Some(count @ 1..) = owed.map(|ledger| ledger.observe_start(offset)) {
-                    let why = "the first messages have expired since the log was looked up";
-                    report(cx, (POSSIBLE_GAP, count), self.about(topic, id, why));
-                }
-                Ok(Some(PartitionCursor::at_log_start(offset)))
-            }
+            PollOutcome::Begins(offset) => Ok(Some(PartitionCursor::at_log_start(offset))),
             PollOutcome::Hole(offset) => {
                 cx.warn(self.about(topic, id, &describe_hole(next, offset)));
                 Ok(Some(PartitionCursor::reached(offset)))
@@ -261,14 +268,15 @@ impl UpstreamSession {
         detail: String,
     ) -> Result<(), SourceError> {
         let name = &self.plan.topics[topic].upstream;
-        let UpstreamTopic { partitions, ledgers, .. } = &mut self.topics[topic];
+        let UpstreamTopic { partitions, ledgers, rows, .. } = &mut self.topics[topic];
         partitions.get_mut(id as usize).map(std::mem::take);
         self.nodes.handle_ending();
         let unread = ledgers.close(cx, (name, saved), Some(id), cause);
         // At offset 0 no policy applies, because the next log is read from the same offset.
         if saved.cursor(id).next > 0 {
             let problem = problem_in(name, Some(id), reason::ROUTED_HISTORY_LOST, detail);
-            apply_on_history_changed(&self.plan, cx, problem, unread)?;
+            apply_on_history_changed(&self.plan, cx, problem, unread)
+                .inspect_err(|_| ledgers.report_heads(cx, name, rows))?;
         }
         ledgers.begin_next(saved, Some(id));
         saved.partitions.insert(id, PartitionCursor::reached(0));
