@@ -98,6 +98,7 @@ fn configurations() -> Vec<toml::Table> {
             source.remove("stream");
             source.remove("topic");
             source.remove("on_history_changed");
+            source.remove("sync_consumer_offsets");
             if let Some(list) = source.get_mut("subscriptions") {
                 *list = "it = [{ filter = 'a' }]".parse::<toml::Table>().unwrap()["it"].clone();
             }
