@@ -68,8 +68,7 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
     assert_eq!([down.offset(topic, "early", 1), down.offset(topic, "busy", 0)], [None, None]);
 
     down.commit(topic, "ahead", 0, 60);
-    (0..2).for_each(|partition| up.commit(topic, "ahead", partition, 15));
-    reaches(&rig, &mut down, ("ahead", 1), 5);
+    up.commit(topic, "ahead", 0, 15);
     down.leave(topic, "busy");
     reaches(&rig, &mut down, ("busy", 0), 45);
     eventually(limit(), "a group that is ahead", || {
@@ -78,9 +77,15 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
     assert_eq!(down.offset(topic, "ahead", 0), Some(60));
     let (_, metrics) = daemon.get("/metrics").expect("metrics");
     assert!(metrics.contains("consumer_groups{source=\"mirror\",state=\"ahead\"} 1"), "{metrics}");
+
+    // The client has used the group, so none of its partitions is advanced.
+    up.commit(topic, "ahead", 1, 15);
+    shown(&daemon, "groups_active", 1);
+    assert_eq!(down.offset(topic, "ahead", 1), Some(2));
     daemon.stop();
     let mut groups = down.list(topic);
-    groups.retain(|(name, _)| !name.starts_with("tidegate.copy-of."));
+    let own = ["tidegate.copy-of.", "tidegate.synced."];
+    groups.retain(|(name, _)| !own.iter().any(|prefix| name.starts_with(prefix)));
     assert_eq!(groups, ["ahead", "billing", "busy", "early"].map(|name| (name.to_owned(), 0)));
 }
 

@@ -78,7 +78,9 @@ fn the_commands_accept_a_destination_that_retention_emptied() {
             serde_json::from_str::<Value>(&out).expect("JSON")
         };
         run(&["check"], 0);
-        run(&["verify"], 0);
+        // The copy lacks messages for as long as upstream holds them.
+        let verified = run(&["verify"], i32::from(!is_upstream_too));
+        assert_eq!(verified.to_string().contains("missing_copy"), !is_upstream_too, "{verified}");
         assert_eq!(run(&["plan"], 0)["totals"]["messages"], 0);
         let rebuild = ["state", "rebuild", "--source", "mirror", "--yes"];
         assert_eq!(run(&rebuild, 0)["partitions"][0]["result"], "unchanged");

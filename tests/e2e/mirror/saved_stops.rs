@@ -192,8 +192,10 @@ fn an_emptied_balanced_copy_is_noticed_in_a_cluster_of_0_10() {
 #[test]
 fn a_balanced_copy_that_retention_may_have_emptied_says_so() {
     let pair = Pair::start();
-    let rig = Rig::new(&pair, 2).with(|it| it.source("partitions", "balanced"));
-    pair.down.create_topic_with(&rig.topic, 2, &[("message_expiry", "50s")]);
+    let rig = Rig::without_topic(&pair, 2).with(|it| it.source("partitions", "balanced"));
+    for cluster in [&pair.up, &pair.down] {
+        cluster.create_topic_with(&rig.topic, 2, &[("message_expiry", "50s")]);
+    }
     let mut daemon = copy(&rig, 1);
     pair.down.purge(&rig.topic);
     rig.reason(&mut daemon, 0, "destination_empty");
