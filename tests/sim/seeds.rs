@@ -132,7 +132,10 @@ pub fn run_allowing_open(name: &str, seed: u64, run: impl FnOnce()) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/open_seeds.txt");
     let list = std::fs::read_to_string(path).expect("the list of open seeds");
     let lines = list.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let is_open = lines.flat_map(str::split_whitespace).any(|word| word.parse() == Ok(seed));
+    let is_open = lines.flat_map(str::split_whitespace).any(|word| match word.strip_suffix("..") {
+        Some(first) => first.parse().is_ok_and(|first: u64| first <= seed),
+        None => word.parse() == Ok(seed),
+    });
     if !is_open || variable("SEED").is_some() {
         return run();
     }

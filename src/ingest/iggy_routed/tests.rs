@@ -668,9 +668,8 @@ fn a_checkpoint_with_witnesses_is_frozen() {
 #[test]
 fn a_checkpoint_with_ledgers_begins_with_the_one_that_an_earlier_release_reads() {
     let earlier = include_bytes!("../../../tests/golden/state/v1.iggy_routed_witness");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state/v1.mirror_ledger");
-    let ledger = std::fs::read(path).unwrap();
-    let bytes = [earlier, &[1, 1, 0, ledger.len() as u8][..], &ledger].concat();
+    let ledger = include_bytes!("../../../tests/golden/state/v1.mirror_ledger");
+    let bytes = [&earlier[..], &[1, 1, 0, ledger.len() as u8], ledger].concat();
     let display = "s/t/0=5 s/t/1=8".to_owned();
     let saved = OpaqueCheckpoint { kind: "iggy_routed".into(), version: 1, bytes, display };
     let saved = Checkpoint::Opaque(saved);

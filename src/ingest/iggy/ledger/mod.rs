@@ -301,8 +301,11 @@ impl Ledger {
         let verdict = self.judge_end(&Observation::Lookup(info), row.map(|it| it.end()), by, now);
         let Some(log) = &mut self.read else { return false };
         let is_same_topic = info.is_some_and(|info| info.created_at == log.topic);
+        let is_first_lookup = self.later.is_empty() && !log.is_closed;
         let ending = match (log.ending, verdict.ending().map(LossCause::from)) {
             (_, Some(AddedAgain)) => Some(AddedAgain),
+            // A poll cannot tell a recreation from a purge.
+            (Some(Rewritten), shown) if !is_same_topic && is_first_lookup => shown,
             // A log that has regained its length may be another one, which only a poll can tell.
             (known @ Some(Shortened | Rewritten), _) => known,
             (known @ Some(Removed | AddedAgain), _) if !is_same_topic => known,

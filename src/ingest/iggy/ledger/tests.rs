@@ -247,11 +247,9 @@ fn sample() -> Ledger {
 
 #[test]
 fn the_golden_ledger_keeps_its_bytes_and_its_meaning() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state/v1.mirror_ledger");
-    let bytes = sample().encode(UnixMicros(0));
-    let golden = std::fs::read(path).unwrap();
-    assert_eq!(bytes, golden);
-    let mut ledger = Ledger::decode(&golden).unwrap();
+    let golden = include_bytes!("../../../../tests/golden/state/v1.mirror_ledger");
+    assert_eq!(sample().encode(UnixMicros(0)), golden);
+    let mut ledger = Ledger::decode(golden).unwrap();
     let ending = Some(LossCause::Replaced);
     let expected = Balance { end: 4, ending, is_closed: false, later_end: 2, later_waiting: 2 };
     assert_eq!(ledger.balance(), expected);
