@@ -218,6 +218,7 @@ impl Application {
         let at = self.rng.usize(..self.tables.len());
         // The first seven kinds change only values.
         let kind = self.rng.u32(..if INTACT.contains(&at) { 7 } else { 20 });
+        let had_shrunk = self.shrunk.contains(&self.tables[at].name);
         if kind >= 7 {
             self.shrunk.insert(self.tables[at].name.clone());
         }
@@ -241,6 +242,8 @@ impl Application {
                 format!("{alter} drop {}", table.added_columns.remove(0))
             }
             7 if at >= LASTING => {
+                // A repair that the table is still owed runs under its new name.
+                self.shrunk.extend(had_shrunk.then(|| fresh.clone()));
                 table.name.clone_from(&fresh);
                 format!("{alter} rename to {fresh}")
             }
