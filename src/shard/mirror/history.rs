@@ -671,8 +671,8 @@ impl UpstreamHistory {
         Break(FeedTransition::Fail { reason: reason::HISTORY_FORKED, detail, cause })
     }
 
-    /// If the policy `follow` is about to take a change for a purge that has happened while upstream
-    /// was out of sight, returns since when it was.
+    /// If the policy `follow` is about to take a change for a purge that has happened while
+    /// upstream was out of sight, returns since when it was.
     pub fn follows_unseen_change(&self, checkpoint: &MirrorCheckpoint) -> Option<UnixMicros> {
         let is_purge = self.is_following_change() && !self.has_other_partition(checkpoint);
         self.ledger.unseen_since().filter(|_| is_purge)

@@ -322,7 +322,7 @@ impl Ledger {
             log.partition = Some(row.created_at);
             return true;
         }
-        let (before, earlier) = (log.seen, log.earlier);
+        let Log { seen: before, earlier, .. } = *log;
         log.enter(row);
         // Until a poll has followed an outage, all its lookups may show the next log.
         if self.outage.is_some() && row.messages_count > 0 {

@@ -109,7 +109,8 @@ impl World {
     /// Applies an event, and then saves and loads the ledger. Returns false if it cannot happen.
     fn apply(&mut self, event: Event) -> bool {
         self.clock.0 += 1;
-        let (now, log) = (self.clock.0, *self.log());
+        let now = self.clock.0;
+        let log = *self.log();
         let is_read = self.read + 1 == self.logs.len();
         match event {
             Event::Recreate => self.begin_log((now, now)),
@@ -170,7 +171,8 @@ impl World {
         self.look_up();
         self.clock = self.clock + GRACE;
         self.look_up();
-        let (now, log) = (self.clock, *self.log());
+        let now = self.clock;
+        let log = *self.log();
         if !self.exists || self.read + 1 < self.logs.len() {
             assert!(self.ledger.balance().ending.is_some(), "an ending is not noticed");
             let loss = self.ledger.close(LossCause::Rewritten, 0, now);
@@ -182,7 +184,8 @@ impl World {
             let row = lookup(&log).partitions.pop();
             let head = self.ledger.begin_reading(log.created_at.0, row, log.start, now);
             self.count(head);
-            (self.read, self.position) = (self.logs.len() - 1, log.start);
+            self.read = self.logs.len() - 1;
+            self.position = log.start;
         }
         self.ledger.record_position(self.position);
         self.certain += self.ledger.observe_start(log.start);

@@ -348,20 +348,11 @@ impl LogTailComparison {
             let probe = UpstreamProbe { from: Some(end), end, may_have_expired: true, detail };
             return self.judge(checkpoint, history, ctx, probe, ShownLog::new(end, None, log_end));
         }
-        // Producers may repeat their messages, so the saved one must also be as old as it was.
-        let known = history.known_log(checkpoint);
-        if let Some(saved) = known.witness.message.filter(|_| has_match)
-            && let Some(record) = records.iter().find_map(|it| it.clone().from_offset(saved.offset))
-        {
-            let shown = shown_log(saved.offset, end, polled, &[record]);
-            if let Some(ending @ Ending::Rewritten(_)) = known.compare(&Observation::Poll(shown)) {
-                let detail = ending.describe(&known, &shown);
-                let from = Some(saved.offset);
-                let probe = UpstreamProbe { from, end: known.end, may_have_expired: true, detail };
+        if has_match {
+            let known = history.known_log(checkpoint);
+            if let Some((probe, shown)) = find_rewrite(&known, end, polled, records) {
                 return self.judge(checkpoint, history, ctx, probe, shown);
             }
-        }
-        if has_match {
             self.found_equal_messages = true;
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));
@@ -539,4 +530,22 @@ fn last_copied_message(checkpoint: &MirrorCheckpoint) -> Option<(u64, Fingerprin
 pub(crate) fn last_message_len(checkpoint: &MirrorCheckpoint) -> u64 {
     let last = checkpoint.state_entry().last.map(|last| last.fingerprint);
     last.map_or(0, |last| u64::from(last.payload_len) + u64::from(last.headers_len))
+}
+
+/// Producers may repeat their messages, so the saved one must also be as old as it was. Returns the
+/// doubt if these records of a log that was copied up to `end` contradict it.
+fn find_rewrite(
+    known: &KnownLog,
+    end: u64,
+    polled: &Polled,
+    records: &[Record],
+) -> Option<(UpstreamProbe, ShownLog)> {
+    let offset = known.witness.message?.offset;
+    let record = records.iter().find_map(|record| record.clone().from_offset(offset))?;
+    let shown = shown_log(offset, end, polled, &[record]);
+    let ending = known.compare(&Observation::Poll(shown));
+    let detail = ending.filter(|it| matches!(it, Ending::Rewritten(_)))?.describe(known, &shown);
+    let probe =
+        UpstreamProbe { from: Some(offset), end: known.end, may_have_expired: true, detail };
+    Some((probe, shown))
 }
