@@ -369,7 +369,7 @@ impl Sim {
         self.lines[line].expired.extend(gone);
         self.lines[line].has_expiry = true;
         self.lines[line].hides_changes |= is_emptied && saved_end != Some(end);
-        if is_emptied && (end == 1 || (self.crashes_often && self.births.is_some())) {
+        if is_emptied && (end == 1 || self.crashes_often) {
             // The removal of a sole message looks like a purge. And the mirror sets the expiry back
             // to upstream's, after which nothing explains a hole.
             self.lines[line].repeats += 1;

@@ -87,6 +87,10 @@ impl Sim {
         if way == Way::Retention {
             self.world.clusters[WEST].core.set_message_expiry(topic.0, topic.1, 1);
         }
+        // The mirror would raise an expiry that only the copy has.
+        if way == Way::Retention && topic == COPY {
+            self.world.clusters[EAST].core.set_message_expiry(topic.0, topic.1, 1);
+        }
         self.change_logs(topic, |log| match way {
             Way::CrashWithoutLoss => log.crash(crash(0)),
             Way::CrashSkipsOffsets => log.crash(crash(7)),
