@@ -80,7 +80,10 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
 
     // The client has used the group, so none of its partitions is advanced.
     up.commit(topic, "ahead", 1, 15);
-    shown(&daemon, "groups_active", 1);
+    for offset in [20, 21] {
+        up.commit(topic, "billing", 1, offset);
+        reaches(&rig, &mut down, ("billing", 1), offset - 10);
+    }
     assert_eq!(down.offset(topic, "ahead", 1), Some(2));
     daemon.stop();
     let mut groups = down.list(topic);
