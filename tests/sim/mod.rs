@@ -47,7 +47,6 @@ mod sabotage;
 mod scenario;
 mod seeds;
 mod shadow;
-mod sightings;
 mod story;
 mod surveys;
 mod webhooks;
