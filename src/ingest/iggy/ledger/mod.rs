@@ -227,9 +227,15 @@ impl Ledger {
     /// Records that upstream has been out of sight `since` that time.
     pub fn handle_outage(&mut self, since: UnixMicros) {
         self.restart_grace_periods();
-        let Some(log) = self.read.as_ref().filter(|log| log.ending.is_none()) else { return };
+        let Some(log) = self.read.as_mut().filter(|log| log.ending.is_none()) else { return };
+        // No later poll may be able to confirm the end that the last lookup has shown. If the log
+        // ends meanwhile, that backlog must still be a suspected loss.
+        if self.outage.is_none() {
+            log.earlier = log.seen;
+        }
+        let seen = log.seen;
         self.outage = Some((self.outage.map_or(since.0, |(earlier, _)| earlier), None));
-        self.record_end_before_outage(log.seen);
+        self.record_end_before_outage(seen);
     }
 
     fn record_end_before_outage(&mut self, seen: u64) {
