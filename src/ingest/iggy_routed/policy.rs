@@ -34,13 +34,15 @@ pub(super) fn apply_on_history_changed(
 }
 
 /// Stops the source, or returns the cursor in a log that has the offsets `log` left. `subject`
-/// names the partition, whose cursor was at `next`.
+/// names the partition, whose cursor was at `next`. `has_had_ending` says that an earlier log of
+/// its topic has ended.
 pub(super) fn apply_on_offset_expired(
     plan: &RoutedMirrorPlan,
     cx: &mut SourceCtx<'_>,
     (subject, ledger): (&str, Option<&mut Ledger>),
     next: u64,
     log: std::ops::Range<u64>,
+    has_had_ending: bool,
 ) -> Result<PartitionCursor, SourceError> {
     let last = log.start - 1;
     let detail =
@@ -49,6 +51,8 @@ pub(super) fn apply_on_offset_expired(
         (OnOffsetExpired::Fail, _) => {
             return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
         }
+        // A log that is owed from offset 0 is read from its first remaining message.
+        _ if next == 0 => PartitionCursor::at_log_start(log.start),
         (OnOffsetExpired::InitialOffset, InitialOffset::Latest) if log.end > log.start => {
             PartitionCursor::reached(log.end)
         }
@@ -58,9 +62,13 @@ pub(super) fn apply_on_offset_expired(
         _ => PartitionCursor::at_log_start(log.start),
     };
     let text = format!("offset_expired: {detail}; the copy continues at {}", cursor.next);
+    // What seems to be the next log may be the former one without its tail, whose first messages
+    // were copied before they expired.
+    let may_be_copied = next == 0 && has_had_ending;
+    let code = if may_be_copied { POSSIBLE_GAP } else { reason::OFFSET_EXPIRED.code };
     match ledger.map_or(1, |ledger| ledger.observe_start(cursor.next)) {
         0 => cx.warn(text),
-        count => report(cx, (reason::OFFSET_EXPIRED.code, count), text),
+        count => report(cx, (code, count), text),
     }
     Ok(cursor)
 }

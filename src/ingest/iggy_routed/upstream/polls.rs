@@ -201,7 +201,9 @@ impl UpstreamSession {
                 let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
                 let subject = format!("{} partition {id}", self.name(topic));
                 let log = (&*subject, self.topics[topic].ledgers.get(saved, id));
-                apply_on_offset_expired(&self.plan, cx, log, next, earliest..end).map(Some)
+                let has_had_ending = saved.endings > 0;
+                apply_on_offset_expired(&self.plan, cx, log, next, earliest..end, has_had_ending)
+                    .map(Some)
             }
             PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => Ok(None),
             PollOutcome::Vanished(end) => {
