@@ -28,12 +28,17 @@ use super::{old_copies, topics};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan};
 use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
+use crate::ingest::iggy::ledger::Ledger;
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
 use crate::statefile::{FeedState, StateFiles};
 
 /// The most comparisons of one partition whose offset map keeps changing.
 const ROUNDS: usize = 3;
+
+/// Numbers of messages, by topic and partition.
+type Backlogs = BTreeMap<(TopicPlan, u32), u64>;
 
 /// What to compare.
 #[derive(Clone, Copy)]
@@ -196,7 +201,10 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
             format!("no position is saved in {dir}, so nothing can be compared"),
         ));
     }
+    let backlogs = owed_backlogs(&files, &source.key, &saved);
     let outcomes = compare_topics(reader, &topics, saved).await;
+    let backlogs = backlogs.into_iter().filter(|((topic, _), _)| is_wanted(&topic.upstream));
+    let doubted_messages = count_doubted(backlogs.collect(), &outcomes);
     let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
     problems.extend(unknown.map(|it| {
         let from = &source.from.key;
@@ -205,7 +213,41 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     }));
     let clusters = ClusterNames::of(source);
     let source = source.key.clone();
-    Some(Verified { source, clusters, outcomes, problems, refused_messages, sole_nodes: vec![] })
+    Some(Verified {
+        source,
+        clusters,
+        outcomes,
+        problems,
+        refused_messages,
+        doubted_messages,
+        sole_nodes: vec![],
+    })
+}
+
+/// How many messages the saved ledger of each partition still owes.
+fn owed_backlogs(files: &StateFiles, key: &str, saved: &SavedEntries) -> Backlogs {
+    let logs = SavedAcks::read(files, key).unwrap_or_default();
+    let control = files.control(key);
+    let copied = saved.iter().filter(|(topic, _)| control.retired_at(&topic.upstream).is_none());
+    let entries = copied.flat_map(|(topic, entries)| entries.values().map(move |it| (topic, it)));
+    let backlogs = entries.filter_map(|(topic, entry)| {
+        let end = Ledger::owed_end(entry, &logs.log_of(entry))?;
+        Some(((topic.clone(), entry.partition), end - entry.position))
+    });
+    backlogs.collect()
+}
+
+/// The part of these backlogs that upstream has not shown to the comparison.
+fn count_doubted(mut backlogs: Backlogs, outcomes: &[VerifyOutcome]) -> u64 {
+    for outcome in outcomes {
+        let key = outcome.partition.map(|partition| (outcome.topic.clone(), partition));
+        if let Some(count) = key.and_then(|key| backlogs.get_mut(&key)) {
+            let is_read = outcome.verdict.exit() == Exit::Ok;
+            *count =
+                count.saturating_sub(if is_read { outcome.tally.not_yet_copied } else { *count });
+        }
+    }
+    backlogs.into_values().fold(0, u64::saturating_add)
 }
 
 /// Takes the deleted topics out of `all`. Returns the lines that name them and their copies.

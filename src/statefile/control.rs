@@ -40,7 +40,8 @@ pub(crate) struct TopicStart {
     /// The first upstream offset to copy, by partition.
     pub offsets: BTreeMap<u32, u64>,
     /// When upstream had appended the message before each start, by its own clock. A newer message
-    /// below a start shows a purge. These times are stored in a tagged record.
+    /// below a start shows a purge. A copy from the first message has that message's time instead.
+    /// These times are stored in a tagged record.
     #[serde(skip)]
     pub append_times: BTreeMap<u32, u64>,
 }

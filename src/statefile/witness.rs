@@ -29,6 +29,14 @@ pub(crate) struct AppendTime {
     pub micros: u64,
 }
 
+impl AppendTime {
+    /// Whether the log cannot have a message at `offset` that was appended at `micros`. Producers
+    /// may repeat their messages, so that shows another log even if the message is an equal one.
+    pub fn rules_out(self, offset: u64, micros: u64) -> bool {
+        offset <= self.offset && micros > self.micros
+    }
+}
+
 impl Witness {
     /// The offset from which a poll of one message checks the witness, if it has anything to check.
     /// A poll from just below the log's start returns the first message, and so checks both.

@@ -32,7 +32,7 @@ use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 
 /// Each call can wait with the preferred nodes before it and a close after it. So can the close of
 /// an earlier session, and the end.
-const CAPACITY: usize = 3 * MAX_CALLS + 2;
+const CAPACITY: usize = 3 * (MAX_CALLS + 1) + 2;
 
 /// The largest reply above its limit that is read and dropped. Ending the connection instead makes
 /// all other calls start again.

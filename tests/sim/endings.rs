@@ -3,7 +3,9 @@
 //! Each log has a number, and its messages carry that number and their offset. The checks are:
 //!
 //! * The destination holds only beginnings of mirrored logs, one after another.
-//! * A message that status has shown as lag is copied or counted as lost, and only once.
+//! * `seen = copied + lost` at rest, where `seen` comes from upstream's replies. No log is trimmed
+//!   here, so a message may be missing only if it came and went between two looks, or if its log
+//!   was purged before any copy and no lookup has shown a shorter one.
 //! * A feed never dates an end offset that leaves out an older message. The loss in a failover is
 //!   computed from that date.
 
@@ -19,6 +21,7 @@ use crate::sim::faults::GRACE;
 use crate::sim::run::Sim;
 use crate::sim::scenario::{EAST, Policy, STREAM, Scenario, Topic, WEST};
 use crate::sim::seeds;
+use crate::sim::sightings::{SAVE_TIME, Sightings};
 
 /// The topic whose logs end. The mirror has a second one that stays.
 const NAME: &str = "t0";
@@ -35,10 +38,7 @@ const LAG_SHOWN: u64 = 12_000;
 struct Life {
     /// When each message became visible under [`NAME`], by the daemon's clock.
     written_at: Vec<u64>,
-    /// The highest end that status has shown for it.
-    shown_end: u64,
-    /// Whether it has had exactly the size of an earlier log, which only a poll can reveal.
-    has_had_equal_size: bool,
+    is_purged: bool,
 }
 
 struct Trial {
@@ -62,6 +62,7 @@ impl Trial {
         scenario.is_far = rng.bool();
         let mut sim = Sim::with_scenario(seed, scenario);
         sim.lines.iter_mut().for_each(|line| line.upstream_changed());
+        sim.world.sightings = Sightings::of((STREAM, NAME));
         sim.write(2, 1);
         sim.start();
         sim.run_for(3 * GRACE);
@@ -80,6 +81,17 @@ impl Trial {
 
     fn life(&mut self) -> &mut Life {
         self.lives.last_mut().expect("a life")
+    }
+
+    fn begin_life(&mut self) {
+        self.lives.push(Life::default());
+        self.sim.world.sightings.handle_new_log(self.sim.world.agenda.wall());
+    }
+
+    /// Notes that the daemon is about to be killed, which undoes the looks that it has not saved.
+    fn note_kill(&mut self) {
+        self.has_killed = true;
+        self.sim.world.sightings.forget_since(self.sim.world.agenda.wall() - SAVE_TIME);
     }
 
     fn is_version_0_9(&self) -> bool {
@@ -129,7 +141,7 @@ impl Trial {
         if std::mem::take(&mut self.exists) {
             self.sim.world.story.tell(|| "the topic is deleted".into());
             self.sim.world.clusters[EAST].core.forget_topic(STREAM, NAME);
-            self.lives.push(Life::default());
+            self.begin_life();
         }
     }
 
@@ -149,8 +161,9 @@ impl Trial {
     fn purge(&mut self) {
         let count = [0, 3, self.overshoot(), self.overshoot()][self.sim.rng.usize(0..4)];
         self.sim.world.story.tell(|| "the topic is purged".into());
+        self.life().is_purged = true;
         self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
-        self.lives.push(Life::default());
+        self.begin_life();
         self.write(count);
     }
 
@@ -179,6 +192,7 @@ impl Trial {
         east.core.forget_topic(STREAM, OTHER);
         self.recreate();
         for (deleted, pause) in [(private, self.sim.rng.u64(1..300)), (None, 0)] {
+            self.sim.world.sightings.is_disguised = deleted.is_some();
             let log = self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log");
             log.set_awaiting_removal(deleted);
             self.sim.run_for(pause);
@@ -203,8 +217,7 @@ impl Trial {
         // An idle feed does not notice that one empty topic has replaced another.
         let knows_end = self.feed().is_some_and(|it| it.knows_end);
         if is_caught_up && copied == written as u64 && self.exists && (knows_end || copied > 0) {
-            self.life().shown_end = self.feed().expect("a feed").upstream_end;
-            assert_eq!(self.life().shown_end, copied + 20);
+            assert_eq!(self.feed().expect("a feed").upstream_end, copied + 20);
         }
     }
 
@@ -227,8 +240,7 @@ impl Trial {
                 self.sim.cut(EAST);
             }
             8 if may_kill => {
-                self.has_killed = true;
-
+                self.note_kill();
                 self.sim.kill();
                 self.sim.start();
             }
@@ -268,14 +280,10 @@ impl Trial {
         let seen_at = feed.end_seen_at;
         let life = self.life();
         let is_other_log = copied < feed.position;
-        life.has_had_equal_size |=
-            is_other_log && life.written_at.len() as u64 == feed.upstream_end;
         let (date, end) = match verdict {
             // Discovery dates a topic that it has found deleted.
             Some(CopyVerdict::CompleteAt(date)) if date < now.mono => (date, copied),
-            None if !life.has_had_equal_size
-                && let Some(date) = seen_at =>
-            {
+            None if let Some(date) = seen_at => {
                 (date, if is_other_log { copied } else { feed.upstream_end })
             }
             _ => return,
@@ -304,25 +312,33 @@ impl Trial {
         self.write(3);
         self.sim.run_for(4 * GRACE);
         if self.sim.feeds().iter().any(|it| it.condition.status == Status::Error) {
-            self.has_killed = true;
+            self.note_kill();
             self.sim.obey();
             self.sim.run_for(4 * GRACE);
         }
         let copied = self.copied();
         let feed = self.feed().expect("a feed");
+        self.check_equation(&copied);
         // After a kill, copies that were not saved yet cannot be told from foreign messages.
-        if feed.condition.reason == reason::DIVERGED.code && self.has_killed {
-            return;
+        if feed.condition.reason != reason::DIVERGED.code || !self.has_killed {
+            assert_eq!(copied.last(), Some(&(self.life().written_at.len() as u64)), "{feed:#?}");
         }
-        assert_eq!(copied.last(), Some(&(self.life().written_at.len() as u64)), "{feed:#?}");
+    }
+
+    /// Checks the losses against the logs that have ended. The rest of the present log still waits.
+    fn check_equation(&self, copied: &[u64]) {
         let mut lost = 0;
-        let mut shown = 0;
-        for (life, copied) in self.lives.iter().zip(&copied) {
-            lost += life.written_at.len() as u64 - copied;
-            shown += life.shown_end.saturating_sub(*copied);
+        let mut seen_lost = 0;
+        for (log, life) in self.lives[..self.lives.len() - 1].iter().enumerate() {
+            lost += life.written_at.len() as u64 - copied[log];
+            let sightings = &self.sim.world.sightings;
+            if copied[log] > 0 || !life.is_purged || sightings.is_shown_shorter(log, log + 1) {
+                seen_lost += sightings.seen(log, u64::MAX).saturating_sub(copied[log]);
+            }
         }
         let (certain, suspected) = self.reported();
-        assert!(certain + suspected >= shown, "{certain} and {suspected} of {shown} are reported");
+        let reported = certain + suspected;
+        assert!(reported >= seen_lost, "a silent loss: {reported} of {seen_lost} are reported");
         assert!(certain <= lost || self.has_killed, "{certain} are reported, {lost} are lost");
     }
 }
@@ -344,7 +360,7 @@ fn run(seed: u64) {
 
 #[test]
 fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
-    seeds::run_trials(300, run);
+    seeds::run_trials(300, |seed| seeds::run_allowing_open("Endings", seed, || run(seed)));
 }
 
 /// These seeds have found a leak while append times stood still, a lag of 0 in a paused feed whose
@@ -375,7 +391,7 @@ fn a_purged_backlog_is_reported_once_before_the_policy_stops_the_feed() {
         trial.write(copied);
         trial.show_backlog();
         trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
-        trial.lives.push(Life::default());
+        trial.begin_life();
         trial.write(40);
         trial.sim.pause(&"mirror".into(), false);
         for _ in 0..3 {
@@ -398,7 +414,7 @@ fn a_log_between_two_purges_is_reported_although_upstream_was_reconnected() {
     trial.sim.run_for(1000);
     for count in [7, 0] {
         trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
-        trial.lives.push(Life::default());
+        trial.begin_life();
         trial.write(count);
         trial.sim.run_for(LAG_SHOWN);
         trial.sim.cut(EAST);
@@ -415,7 +431,7 @@ fn an_uncopied_backlog_that_is_purged_and_refilled_while_the_daemon_is_down_is_r
     trial.show_backlog();
     trial.sim.kill();
     trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
-    trial.lives.push(Life::default());
+    trial.begin_life();
     trial.write(40);
     trial.sim.start();
     trial.sim.pause(&"mirror".into(), false);
@@ -483,7 +499,7 @@ fn a_backlog_that_is_purged_and_then_deleted_during_a_pause_is_reported_once() {
     trial.write(5);
     trial.show_backlog();
     trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
-    trial.lives.push(Life::default());
+    trial.begin_life();
     trial.write(40);
     trial.sim.run_for(LAG_SHOWN);
     trial.delete();

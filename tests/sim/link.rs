@@ -46,8 +46,6 @@ pub struct LinkWorker {
     unsent: Vec<OpenCall>,
     in_flight: BTreeMap<Ticket, (ConnId, OpenCall)>,
     last_ticket: u64,
-    /// When the latest call was sent, in milliseconds.
-    pub sent_at: u64,
 }
 
 impl LinkWorker {
@@ -66,7 +64,6 @@ impl LinkWorker {
             unsent: Vec::new(),
             in_flight: BTreeMap::new(),
             last_ticket: 0,
-            sent_at: 0,
         }
     }
 
@@ -142,7 +139,6 @@ impl LinkWorker {
             let conn = ConnId(self.dials);
             let timeout = self.upstream.request_timeout;
             for open in self.unsent.drain(..) {
-                self.sent_at = world.agenda.now();
                 self.last_ticket += 1;
                 let ticket = Ticket(self.last_ticket);
                 let call = (ticket, open.call.clone());

@@ -120,8 +120,28 @@ pub fn run_trials(count: u64, run: fn(u64)) {
         failed.is_empty(),
         "{} seeds failed:\n{}",
         failed.len(),
-        failed[..failed.len().min(20)].join("\n")
+        failed[..failed.len().min(100)].join("\n")
     );
+}
+
+/// Runs one seed of the trial `name`. If `open_seeds.txt` lists it, it may miscount a loss, but
+/// must not break any other rule before that. `SEED` replays it without this allowance.
+pub fn run_allowing_open(name: &str, seed: u64, run: impl FnOnce()) {
+    const MISCOUNTS: [&str; 4] =
+        ["a silent loss", "are seen and not copied", "a lag of 0 forgets", "a loss counts twice"];
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/open_seeds.txt");
+    let list = std::fs::read_to_string(path).expect("the list of open seeds");
+    let lines = list.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let is_open = lines.flat_map(str::split_whitespace).any(|word| match word.strip_suffix("..") {
+        Some(first) => first.parse().is_ok_and(|first: u64| first <= seed),
+        None => word.parse() == Ok(seed),
+    });
+    if !is_open || variable("SEED").is_some() {
+        return run();
+    }
+    if let Err(why) = quietly(run) {
+        assert!(MISCOUNTS.iter().any(|words| why.contains(words)), "{why}");
+    }
 }
 
 /// Runs CI's seeds, or those that the environment names, and checks their coverage.

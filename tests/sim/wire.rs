@@ -24,6 +24,8 @@ use crate::net::error::{ConnFailure, Place};
 use crate::shard::event::Input;
 use crate::sim::agenda::{Due as Agendum, Owner};
 use crate::sim::cluster::{self, Cluster, inbound};
+use crate::sim::scenario::EAST;
+use crate::sim::sightings::Tap;
 use crate::sim::world::World;
 use crate::time::Millis;
 
@@ -34,18 +36,13 @@ pub enum Due {
         link: u64,
         socket: SocketId,
         frame: Frame,
+        /// The watched log from which it was answered.
+        log: Option<usize>,
     },
     /// The client's timeout may be due.
-    Timer {
-        link: u64,
-    },
+    Timer { link: u64 },
     /// A socket that is not open by now never will be.
-    Dial {
-        link: u64,
-        socket: SocketId,
-        address: Arc<str>,
-        why: &'static str,
-    },
+    Dial { link: u64, socket: SocketId, address: Arc<str>, why: &'static str },
 }
 
 struct Sending {
@@ -76,6 +73,7 @@ struct Link {
     sends: BTreeMap<Ticket, Sending>,
     /// The earliest [`Due::Timer`] on the agenda.
     timer_at: Option<Millis>,
+    tap: Tap,
 }
 
 /// Every connection of one process.
@@ -122,8 +120,9 @@ impl Wires {
         });
         self.last += 1;
         let number = self.last;
-        let (sockets, sends, timer_at) = Default::default();
-        let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
+        let (sockets, sends, timer_at, tap) = Default::default();
+        let link =
+            Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at, tap };
         self.links.insert(number, link);
         self.drive(world, number, |_, _| ());
     }
@@ -163,6 +162,7 @@ impl Wires {
         }
         self.drive(world, number, |link, world| {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
+            link.tap.handle_request(&world.sightings, ticket, request);
             link.client.send_call(now(world), ticket, request.clone(), limit, timeout);
         });
     }
@@ -172,6 +172,7 @@ impl Wires {
         match (self.find(Owner::Shard(shard), conn), command) {
             (Some(number), command) => {
                 self.drive(world, number, |link, world| {
+                    link.tap.handle_wait(&world.sightings, &command);
                     link.client.handle_long_poll_command(now(world), command)
                 });
             }
@@ -205,6 +206,7 @@ impl Wires {
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         self.drive(world, number, |link, world| {
+            link.tap.handle_request(&world.sightings, ticket, &call);
             link.client.send_call(now(world), ticket, call, limit, timeout);
         });
     }
@@ -225,9 +227,10 @@ impl Wires {
 
     pub fn happen(&mut self, world: &mut World, due: Due) {
         match due {
-            Due::Frame { link, socket, frame } => {
-                self.drive(world, link, |link, world| link.arrive(world, socket, &frame));
-            }
+            Due::Frame { link, socket, frame, log } => self.drive(world, link, |link, world| {
+                link.tap.log = log;
+                link.arrive(world, socket, &frame);
+            }),
             Due::Timer { link } => self.drive(world, link, |link, world| {
                 if link.timer_at.take_if(|at| *at <= now(world)).is_some() {
                     link.client.handle_timeout(now(world));
@@ -325,12 +328,17 @@ impl Link {
             ClientOutput::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
             ClientOutput::Event(event) => {
                 let event = Input::from(event);
-                if let Input::Replied { ticket, .. } = &event {
+                if let Input::Replied { ticket, result, .. } = &event {
+                    let now = world.agenda.wall();
+                    self.tap.handle_reply(&mut world.sightings, now, *ticket, result.as_ref().ok());
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }
             ClientOutput::ConnEvent(event) => {
+                if let ConnEvent::Waited(id, result) = &event {
+                    self.tap.handle_waited(&mut world.sightings, world.agenda.wall(), *id, result);
+                }
                 if let Owner::Shard(shard) = self.owner {
                     world.agenda.later(0, Agendum::Conn(shard, event));
                 }
@@ -377,7 +385,8 @@ impl Link {
         let link = self.number;
         let cluster = self.cluster;
         let latency = world.clusters[cluster].latency;
-        let arrives = |frame| Agendum::Wire(Due::Frame { link, socket, frame });
+        let log = self.watched_log(world, socket);
+        let arrives = |frame| Agendum::Wire(Due::Frame { link, socket, frame, log });
         for effect in effects {
             match effect {
                 Effect::Reply(frame, How::Now | How::Trickle(..)) => {
@@ -397,6 +406,16 @@ impl Link {
                 }
             }
         }
+    }
+
+    /// The watched log that this socket shows, if its replies reach a mirror.
+    fn watched_log(&self, world: &World, socket: SocketId) -> Option<usize> {
+        let is_mirror = matches!(self.owner, Owner::Shard(_) | Owner::Control(_) | Owner::Link);
+        if self.cluster != EAST || !is_mirror {
+            return None;
+        }
+        let node = self.sockets.get(&socket)?.as_ref()?.node;
+        world.sightings.log_at(&world.clusters[EAST], node)
     }
 
     fn arrive(&mut self, world: &mut World, id: SocketId, frame: &Frame) {

@@ -19,6 +19,7 @@ use crate::sim::faults::{Fault, reach_of};
 use crate::sim::policies::Policies;
 use crate::sim::poll::Table;
 use crate::sim::postgres::Postgres;
+use crate::sim::sightings::Sightings;
 use crate::sim::story::Story;
 
 pub struct World {
@@ -52,6 +53,8 @@ pub struct World {
     pub has_balanced_mirror: bool,
     /// The losses that all sources have reported.
     pub losses: LossLedger,
+    /// What upstream's replies have shown, if a test watches a topic.
+    pub sightings: Sightings,
     /// The topics whose failures justify an open breaker.
     pub blame: Blame,
     /// The results of admin commands to captures, by number.
@@ -84,6 +87,7 @@ impl World {
             shared: BTreeSet::new(),
             has_balanced_mirror: false,
             losses: LossLedger::default(),
+            sightings: Sightings::default(),
             blame: Blame::default(),
             answers: Vec::new(),
             struck: Vec::new(),

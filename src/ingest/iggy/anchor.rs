@@ -164,12 +164,6 @@ impl Anchor {
         self.latest
     }
 
-    /// Whether the message before `cursor`, which a reply shows as appended at this time, is newer
-    /// than the anchor. A producer has then written it again, to another log.
-    pub fn is_older_than(&self, cursor: u64, appended_at: UnixMicros) -> bool {
-        self.latest.is_some_and(|it| it.next_offset == cursor && it.appended_at < appended_at)
-    }
-
     /// Takes a reply that has missed its tie.
     pub fn handle_miss(&mut self) {
         self.require_overlap();

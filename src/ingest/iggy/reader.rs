@@ -69,6 +69,8 @@ pub struct Reader {
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
+    /// What a witness knows of the messages before the cursor, until a poll has shown one.
+    pub(crate) saved_append_time: Option<AppendTime>,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
@@ -118,6 +120,7 @@ impl Reader {
             other_message: None,
             awaits_initial_offset: false,
             anchor: Anchor::default(),
+            saved_append_time: None,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
             tie_in_flight: Tie::Later,
@@ -759,7 +762,10 @@ impl Reader {
             )));
         };
         let seen = run.first().map(|message| fingerprint(&message));
-        let is_newer = appended_at.is_some_and(|at| self.anchor.is_older_than(self.cursor, at));
+        let own = self.append_time().filter(|it| it.offset == asked);
+        let known = own.or(self.saved_append_time);
+        let is_newer =
+            known.zip(appended_at).is_some_and(|(known, at)| known.rules_out(asked, at.0));
         if (seen != Some(expected) || is_newer) && !Sabotage::ForkNotNoticed.is_on() {
             self.other_message = seen.zip(appended_at);
             return Err(Outcome::OtherHistory(format!(

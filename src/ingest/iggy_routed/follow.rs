@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::position::{Basis, PartitionCursor, TopicPosition};
+use super::position::{PartitionCursor, TopicPosition};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PartitionInfo, PollFrom, Polled, Record, Verify};
 use crate::ingest::source::MAX_INPUT;
@@ -40,9 +40,9 @@ pub(super) struct Follow {
 
 impl Follow {
     pub fn new(saved: &TopicPosition, created_at: u64) -> Follow {
-        let cursors = saved.partitions.iter().map(|(id, cursor)| (*id, *cursor));
+        let cursors = saved.cursors().iter().map(|(id, cursor)| (*id, *cursor));
         let wanted = cursors.clone().filter(|(_, it)| it.has_message() && it.next > 0).collect();
-        let found = cursors.filter(|(_, it)| matches!(it.basis, Basis::Since(_))).collect();
+        let found = cursors.filter(|(_, it)| it.awaits_time()).collect();
         Follow { created_at, wanted, found, from: None, count: 1, large: 0 }
     }
 

@@ -6,7 +6,7 @@ use crate::iggy_wire::{Polled, Reply, Request, ServerError};
 use crate::ingest::iggy::watcher::StreamSummary;
 use crate::status::reason::Reason;
 
-/// The most calls that a source has at its worker.
+/// The most calls that a source has at its worker, apart from one for its ledgers.
 pub(crate) const MAX_CALLS: usize = 256;
 
 #[derive(Debug)]

@@ -1,49 +1,58 @@
 //! Keeps the [`Ledger`] of each partition of one topic of a routed mirror, and reports its losses.
 //!
-//! The ledgers describe the logs that are being read, whereas a checkpoint has the acked position,
-//! which may still lie in a log that has ended. So both count the topic's endings, and the ledgers
-//! belong to a position only while the counts are equal.
+//! A cursor skips offsets or leaves its log only when all messages before it are acked. The ledgers
+//! therefore belong to the acked position as well, and are saved with it.
 
 use std::collections::BTreeMap;
 
 use super::advice::report;
-use super::position::{Basis, TopicPosition};
+use super::position::{Basis, PartitionCursor, TopicPosition};
 use crate::batch::TopicName;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::ingest::iggy::ledger::{Ledger, LogLoss, LossCause, POSSIBLE_GAP};
-use crate::ingest::iggy::log_identity::{Observer, Verdict};
+use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause, POSSIBLE_GAP, Passing};
+use crate::ingest::iggy::log_identity::{KnownLog, Observer, ShownLog, Verdict};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::status::reason;
-use crate::time::UnixMicros;
+use crate::time::{Millis, UnixMicros};
 
 /// The room for ledgers within the 1 MiB of a checkpoint that has the most cursors (I5).
 pub(super) const MAX_SAVED_BYTES: usize = 256 << 10;
 /// The part of it that is kept for the ledgers that know more than a creation time.
 const BACKLOG_BYTES: usize = MAX_SAVED_BYTES / 2;
 
+/// The name of a topic, and the position in it.
+type Subject<'a> = (&'a TopicName, &'a TopicPosition);
+
 #[derive(Default)]
 pub(super) struct TopicLedgers {
     by_partition: BTreeMap<u32, Ledger>,
-    endings: u32,
+    /// Whether this process has moved on to another log.
+    pub has_had_ending: bool,
 }
 
 impl TopicLedgers {
     /// Prepares for a session that begins at the `saved` position. Upstream has been out of sight
     /// for an unknown time.
     pub fn begin_session(&mut self, saved: &mut TopicPosition) {
-        if std::mem::replace(&mut self.endings, saved.endings) != saved.endings {
-            self.by_partition.clear();
-        }
         let loaded = std::mem::take(&mut saved.ledgers).into_iter();
         self.by_partition.extend(loaded.filter_map(|(id, it)| Some((id, Ledger::decode(&it)?))));
-        for id in saved.partitions.keys() {
-            self.get(saved, *id).into_iter().for_each(|it| it.handle_outage(UnixMicros(0)));
+        self.record_positions(saved);
+        self.handle_outage(UnixMicros(0));
+    }
+
+    fn record_positions(&mut self, saved: &TopicPosition) {
+        for id in saved.cursors().keys().filter(|_| saved.created_at.is_some()) {
+            self.get(saved, *id);
         }
+    }
+
+    pub fn handle_outage(&mut self, since: UnixMicros) {
+        self.by_partition.values_mut().for_each(|ledger| ledger.handle_outage(since));
     }
 
     /// Adds the ledgers to the `acked` position, as far as they fit into `room` bytes.
     pub fn save_with(&self, acked: &mut TopicPosition, room: &mut usize) {
-        for (id, ledger) in self.by_partition.iter().filter(|_| self.endings == acked.endings) {
+        for (id, ledger) in &self.by_partition {
             let has_backlog = ledger.knows_more_than(acked.cursor(*id).next);
             if *room > 0 && (has_backlog || (ledger.is_looked_up() && *room > BACKLOG_BYTES)) {
                 let bytes = ledger.encode(UnixMicros(0));
@@ -54,37 +63,53 @@ impl TopicLedgers {
         }
     }
 
-    /// The ledger of a partition, unless its copy has no first offset yet.
-    pub fn get(&mut self, saved: &TopicPosition, id: u32) -> Option<&mut Ledger> {
+    /// The ledger of a partition whose topic has been seen.
+    pub fn get(&mut self, saved: &TopicPosition, id: u32) -> &mut Ledger {
         let cursor = saved.cursor(id);
-        let created_at = saved.created_at.filter(|_| !matches!(cursor.basis, Basis::Since(_)))?;
+        let created_at = saved.created_at.unwrap_or(0);
         let ledger = self.by_partition.entry(id);
         let ledger = ledger.or_insert_with(|| Ledger::reading(id, created_at, cursor.reply.end));
         ledger.record_position(cursor.next);
-        Some(ledger)
+        ledger
     }
 
-    /// Shows a lookup to the ledgers, and closes the logs whose topic or partition is gone.
+    pub fn balance(&self, id: u32) -> Balance {
+        self.by_partition.get(&id).map(Ledger::balance).unwrap_or_default()
+    }
+
+    /// Shows a lookup to the ledgers. If all that was read `is_acked`, it closes the logs whose
+    /// topic or partition is gone.
     pub fn observe_lookup(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        (name, saved): (&TopicName, &TopicPosition),
+        (name, saved): Subject<'_>,
         info: Option<&TopicInfo>,
         by: &Observer<'_>,
+        is_acked: bool,
     ) {
-        // Nothing checks which node has answered, so only polls may raise an end in a cluster.
-        let by = &Observer { is_chosen_node: false, ..*by };
-        for (&id, cursor) in &saved.partitions {
-            let Some(ledger) = self.get(saved, id) else { continue };
+        self.record_positions(saved);
+        let younger = info.filter(|it| saved.created_at.is_some_and(|at| at <= it.created_at));
+        for row in younger.iter().flat_map(|info| &info.partitions) {
+            self.by_partition.entry(row.id).or_insert_with(|| Ledger::new(row.id));
+        }
+        // The start of a copy from a time is not known yet.
+        let counted = self.by_partition.iter_mut();
+        for (&id, ledger) in counted.filter(|(id, _)| !saved.cursor(**id).awaits_time()) {
+            let cursor = saved.cursors().get(&id);
             let before = ledger.balance();
             ledger.observe_lookup(info, by, cx.now);
-            if cursor.basis == Basis::Earliest && before.end == 0 && ledger.is_read_log(info) {
-                let row = info.and_then(|info| info.partition(id));
-                ledger.observe_start(row.map_or(0, PartitionInfo::start));
+            let own = info.filter(|info| Some(info.created_at) == saved.created_at);
+            if let Some((info, row)) = own.and_then(|info| Some((info, *info.partition(id)?))) {
+                if cursor.is_some() && !ledger.is_reading() {
+                    ledger.begin_reading(info.created_at, Some(row), 0, cx.now.mono);
+                }
+                if cursor.is_some_and(|cursor| awaits_start(*cursor, before)) {
+                    ledger.observe_start(row.start(), cx.now.mono);
+                }
             }
             let balance = ledger.balance();
             let verdict = ledger.verdict(by, cx.now.mono);
-            match balance.ending.filter(|_| !balance.is_closed) {
+            match balance.ending.filter(|_| is_acked && !balance.is_closed) {
                 Some(cause @ LossCause::Removed) if verdict.likely_ending().is_some() => {
                     if close(cx, name, ledger, cause).is_none() {
                         let text = format!("{name} lost partition {id}, and any unread messages");
@@ -96,27 +121,103 @@ impl TopicLedgers {
                 }
                 _ => _ = report_losses(cx, name, ledger),
             }
-            if balance != before && ledger.knows_more_than(cursor.next) {
+            if balance != before && ledger.knows_more_than(saved.cursor(id).next) {
                 cx.request(Action::Save);
             }
         }
+    }
+
+    /// Returns whether the head of the log in this `row` of a lookup must be polled.
+    pub fn poll_head(&mut self, row: &PartitionInfo) -> bool {
+        self.by_partition.get_mut(&row.id).is_some_and(|ledger| ledger.poll_head(row.end()))
+    }
+
+    /// Takes the reply to that poll. Returns whether it has ended a log, so that a lookup must show
+    /// the next one.
+    pub fn observe_head(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (name, saved): Subject<'_>,
+        id: u32,
+        shown: ShownLog,
+        by: &Observer<'_>,
+    ) -> bool {
+        let cursor = saved.cursor(id);
+        let ledger = self.by_partition.get_mut(&id).filter(|_| !cursor.awaits_time());
+        let Some(ledger) = ledger else { return false };
+        let before = ledger.balance();
+        if let Some(first) = shown.first.filter(|_| awaits_start(cursor, before)) {
+            ledger.observe_start(first.offset, cx.now.mono);
+        }
+        ledger.observe_head(shown, cursor.witness(), by, cx.now.mono);
+        cx.request(Action::Save);
+        report_losses(cx, name, ledger).is_some() || ledger.balance().ending != before.ending
+    }
+
+    /// Moves a cursor that has read nothing yet to the `start` of its log. The messages before it
+    /// are a loss if they were seen.
+    pub fn begin_at(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (name, saved): (&TopicName, &mut TopicPosition),
+        id: u32,
+        start: u64,
+    ) {
+        let ledger = self.get(saved, id);
+        let was_seen = ledger.balance().end > 0;
+        let step = ledger.pass(start, Passing::Expired, cx.now.mono);
+        if was_seen && step.lost() > 0 {
+            let why = "the first messages have expired since the log was looked up";
+            report(cx, (POSSIBLE_GAP, step.lost()), format!("{name} partition {id}: {why}"));
+        }
+        saved.pass(id, &step, Basis::LogStart);
+    }
+
+    /// Gives a witness to each cursor at the end of a log that has no message left to be one.
+    /// A copy from the earliest message begins at that end. Returns whether a cursor has changed.
+    pub fn note_emptied_logs(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        info: &TopicInfo,
+        by: &Observer<'_>,
+    ) -> bool {
+        let mut has_changed = false;
+        for row in info.partitions.iter().filter(|row| row.messages_count == 0 && row.end() > 0) {
+            let known = KnownLog {
+                topic_created_at: info.created_at,
+                partition: row.id,
+                ..KnownLog::default()
+            };
+            let cursor = saved.cursor(row.id);
+            let is_at_end = match cursor.basis {
+                Basis::Earliest => true,
+                Basis::Reached | Basis::Configured => cursor.next == row.end(),
+                Basis::Message { .. } | Basis::Since(_) | Basis::LogStart => false,
+            };
+            if is_at_end && by.confirms_start(&known, row.end()) {
+                self.begin_at(cx, (by.topic, saved), row.id, row.end());
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Closes the log of one partition, or those of all. Returns what [`close`] does.
     pub fn close(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        (name, saved): (&TopicName, &TopicPosition),
+        (name, saved): Subject<'_>,
         only: Option<u32>,
         cause: LossCause,
     ) -> Option<u64> {
-        let ids = saved.partitions.keys().filter(|id| only.is_none_or(|only| only == **id));
-        let counts = ids.filter_map(|id| close(cx, name, self.get(saved, *id)?, cause));
+        let ids = saved.cursors().keys().filter(|id| only.is_none_or(|only| only == **id));
+        let counts = ids.filter_map(|id| close(cx, name, self.get(saved, *id), cause));
         counts.reduce(u64::saturating_add)
     }
 
-    /// Reports the expired heads of the logs in `rows`, which follow closed ones and will not be
-    /// read until an operator steps in.
+    /// Reports the expired heads of those logs in `rows` that follow closed ones, because they will
+    /// not be read until an operator steps in.
     pub fn report_heads(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -124,19 +225,34 @@ impl TopicLedgers {
         rows: &[PartitionInfo],
     ) {
         for row in rows {
-            if let Some(ledger) = self.by_partition.get_mut(&row.id) {
+            let ledger = self.by_partition.get_mut(&row.id);
+            if let Some(ledger) = ledger.filter(|it| it.balance().is_closed) {
                 ledger.observe_later_start(row.start(), cx.now.mono);
                 report_losses(cx, name, ledger);
             }
         }
     }
 
-    /// Begins to count the next log of one partition, or those of another topic.
-    pub fn begin_next(&mut self, saved: &mut TopicPosition, only: Option<u32>) {
-        self.by_partition.retain(|id, _| only.is_some_and(|only| only != *id));
-        saved.endings += 1;
-        self.endings = saved.endings;
+    /// Leaves the closed log of one partition, or those of all. The next lookup shows which log is
+    /// read then.
+    pub fn end_reading(&mut self, only: Option<u32>, now: Millis) {
+        self.has_had_ending = true;
+        let ended = self.by_partition.iter_mut();
+        for (_, ledger) in ended.filter(|(id, _)| only.is_none_or(|only| only == **id)) {
+            ledger.end_reading(now);
+        }
     }
+
+    /// Forgets all logs, because the source continues in a topic that is not their successor.
+    pub fn clear(&mut self) {
+        self.has_had_ending = true;
+        self.by_partition.clear();
+    }
+}
+
+/// Whether a copy from the earliest message has not seen any yet, so that its start still moves.
+fn awaits_start(cursor: PartitionCursor, balance: Balance) -> bool {
+    cursor.basis == Basis::Earliest && balance == Balance::default()
 }
 
 /// Closes a log, and reports what it has taken along. Returns the number of those messages that

@@ -9,7 +9,8 @@
 //! Their answers are used one after the other, each when the page before it has been appended.
 //! [`watch`] finds the partitions that have grown, [`upstream`] chooses the other requests and
 //! applies the [`policy`], [`partition`] interprets polls, and this file turns pages into batches
-//! and keeps their [`position`]. The [`ledgers`] count what was seen and not read.
+//! and keeps their [`position`]. The [`ledgers`] count what was seen and not read, also while the
+//! source does not read ([`upstream::looks`]).
 
 mod advice;
 mod follow;
@@ -40,6 +41,7 @@ pub(super) use self::position::import;
 pub(crate) use self::position::rewound;
 use self::position::{MirrorPosition, ReplyFacts};
 use self::read_ahead::ReadAhead;
+use self::upstream::looks::{LOOK_TICKET, Looks};
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use self::watch::UpstreamWatch;
 use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
@@ -78,6 +80,7 @@ pub(crate) struct RoutedMirror {
     /// The route of each topic while the source runs.
     routes: Option<Vec<BoundRoute>>,
     watch: UpstreamWatch,
+    looks: Looks,
     /// The watcher takes turns with the other requests, so that neither can starve.
     has_watched_last: bool,
     /// The request that waits for a credit.
@@ -107,7 +110,7 @@ pub(crate) struct RoutedMirror {
 /// The lowest offset at which a checkpoint continues any partition.
 pub(super) fn lowest_offset(saved: &Checkpoint) -> Option<u64> {
     let position = MirrorPosition::decode(saved).ok()?;
-    let cursors = position.topics.iter().flat_map(|topic| topic.partitions.values());
+    let cursors = position.topics.iter().flat_map(|topic| topic.cursors().values());
     cursors.map(|cursor| cursor.next).min()
 }
 
@@ -123,6 +126,7 @@ impl RoutedMirror {
             watch: UpstreamWatch::new(plan.poll_interval),
             window: RequestWindow::new(plan.max_upstream_connections),
             plan,
+            looks: Looks::default(),
             routes: None,
             has_watched_last: false,
             wanted: None,
@@ -158,20 +162,30 @@ impl RoutedMirror {
 
     fn send_wanted(&mut self, cx: &mut SourceCtx<'_>) {
         let Some(request) = self.wanted.take() else { return };
-        if let Some(nodes) = self.unsent_dial_order.take() {
-            cx.request(Action::Worker(WorkerRequest::Link(Box::new(LinkRequest::Prefer(nodes)))));
-        }
         match request.purpose {
             Purpose::Upstream(_) => self.upstream.handle_sent(),
             Purpose::Watch(_) | Purpose::Summary => self.watch.handle_sent(),
             Purpose::Range(_) => {}
         }
         self.has_watched_last = matches!(request.purpose, Purpose::Watch(_) | Purpose::Summary);
-        cx.request(match self.window.send(cx.now, request) {
-            Some(call) => Action::Worker(WorkerRequest::Link(Box::new(call))),
-            None => Action::Wake(cx.now.mono),
-        });
+        match self.window.send(cx.now, request) {
+            Some(call) => self.call_worker(cx, call),
+            None => cx.request(Action::Wake(cx.now.mono)),
+        }
+    }
+
+    fn call_worker(&mut self, cx: &mut SourceCtx<'_>, call: LinkRequest) {
+        for request in
+            self.unsent_dial_order.take().map(LinkRequest::Prefer).into_iter().chain([call])
+        {
+            cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
+        }
         self.has_session = true;
+    }
+
+    /// Whether the source is paused or has stopped, or waits for room for its messages.
+    fn is_held_up(&self, cx: &SourceCtx<'_>) -> bool {
+        cx.is_idle || self.page.is_some() || self.wanted.is_some()
     }
 
     fn handle_answer(
@@ -200,6 +214,7 @@ impl RoutedMirror {
             (Purpose::Watch(request), answer) => {
                 for change in self.watch.handle_answer(now, &request, answer) {
                     self.upstream.handle_change(now, &self.position, &change);
+                    self.looks.hurry(now);
                 }
             }
         }
@@ -230,7 +245,8 @@ impl RoutedMirror {
     ) -> Result<(), SourceError> {
         let step = queued.request;
         let is_too_large = matches!(queued.answer, LinkAnswer::TooLarge(_));
-        let effect = self.upstream.handle_answer(cx, &mut self.position, queued)?;
+        self.looks.put_off(cx.now.mono);
+        let effect = self.upstream.handle_answer(cx, (&mut self.position, &self.acked), queued)?;
         if !is_too_large && !matches!(effect, AnswerEffect::Page(_)) {
             // The ranges may belong to a log that has ended.
             self.window.read_ahead.retain(|poll| match poll {
@@ -242,12 +258,12 @@ impl RoutedMirror {
         }
         match effect {
             AnswerEffect::Page(page) => self.page = Some(page),
-            AnswerEffect::Moved => self.has_moved = true,
-            AnswerEffect::Started(place) => {
-                let earlier = self.sealed.iter_mut().map(|(_, position)| position);
-                for position in earlier.chain([&mut self.acked]) {
-                    position.topics[place] = self.position.topics[place].clone();
-                }
+            AnswerEffect::Moved => {
+                self.share_moves(step);
+                self.has_moved = true;
+            }
+            AnswerEffect::Started => {
+                self.share_moves(step);
                 self.starts = Starts::Unsaved;
             }
             AnswerEffect::None => {}
@@ -264,6 +280,16 @@ impl RoutedMirror {
             }
         }
         Ok(())
+    }
+
+    /// Repeats in all earlier positions what the answer to `request` has changed.
+    fn share_moves(&mut self, request: UpstreamRequest) {
+        let Some(place) = request.topic().map(|topic| self.upstream.place(topic)) else { return };
+        let only = if let UpstreamRequest::Poll(_, id) = request { Some(id) } else { None };
+        let earlier = self.sealed.iter_mut().map(|(_, position)| position);
+        for position in earlier.chain([&mut self.acked]) {
+            position.topics[place].adopt_moves(&self.position.topics[place], only);
+        }
     }
 
     /// Drops what is read and not appended. The position still points to it.
@@ -306,6 +332,11 @@ impl Source for RoutedMirror {
     ) -> Result<(), SourceError> {
         match event {
             SourceEvent::Credit { .. } => self.send_wanted(cx),
+            SourceEvent::Worker(WorkerEvent::Link(LOOK_TICKET, answer)) => {
+                let is_reading = !self.is_held_up(cx);
+                let positions = (&self.position, &self.acked);
+                self.looks.handle_answer(cx, &mut self.upstream, positions, answer.0, is_reading);
+            }
             SourceEvent::Worker(WorkerEvent::Link(ticket, answer)) => {
                 self.handle_answer(cx.now, ticket, *answer)?
             }
@@ -351,7 +382,7 @@ impl Source for RoutedMirror {
             }
             let reply = ReplyFacts { appended_at: record.appended_at().0, end: page.end };
             let Some(cursor) = last.map(|last| cursor.advanced(&last, reply)) else { continue };
-            self.position.topics[place].partitions.insert(partition, cursor);
+            self.position.topics[place].advance(partition, &page.records, cursor);
             self.has_moved = true;
             if let Some(rest) = record.from_offset(cursor.next) {
                 page.records.push_front(rest);
@@ -386,6 +417,12 @@ impl Source for RoutedMirror {
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        if self.is_held_up(cx) {
+            if let Some(call) = self.looks.poll_call(cx.now.mono, &self.upstream) {
+                self.call_worker(cx, call);
+            }
+            self.looks.due_at().into_iter().for_each(|at| cx.request(Action::Wake(at)));
+        }
         // A request that is due already waits for an answer, an ack or memory.
         if self.routes.is_some() {
             let now = cx.now.mono;

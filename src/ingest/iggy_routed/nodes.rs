@@ -88,6 +88,16 @@ impl UpstreamNodes {
         if self.may_lag() { &self.evidence } else { &Evidence::OneNode }
     }
 
+    /// The node that answers a lookup between polls. Nothing checks which node has answered it, so
+    /// only the polls may raise an end in a cluster.
+    pub fn unchecked_observer<'a>(
+        &'a self,
+        plan: &'a RoutedMirrorPlan,
+        topic: usize,
+    ) -> Observer<'a> {
+        Observer { is_chosen_node: false, ..self.observer(plan, topic) }
+    }
+
     /// The node that answers for the topic with this index. The worker moves to the chosen node
     /// before its next request.
     pub fn observer<'a>(&'a self, plan: &'a RoutedMirrorPlan, topic: usize) -> Observer<'a> {

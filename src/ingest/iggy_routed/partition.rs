@@ -250,6 +250,11 @@ impl PartitionReader {
         verdict
     }
 
+    /// Whether the latest reply that has continued the log had a message.
+    pub fn has_shown_message(&self) -> bool {
+        self.latest_count > 0
+    }
+
     pub fn is_probing(&self) -> bool {
         self.probed_end.is_some()
     }
@@ -549,11 +554,11 @@ impl PartitionReader {
 /// Takes a reply that begins at the cursor, or with the message before it.
 fn accept(cursor: PartitionCursor, reply: PollReply<'_>, end: u64) -> PollOutcome {
     let first = reply.records.iter().flat_map(Record::messages).next();
-    // A log that was written anew may have an equal message there.
     let appended_at = reply.records.first().map_or(0, |record| record.appended_at().0);
-    let is_newer = (1..appended_at).contains(&cursor.reply.appended_at);
+    let is_newer =
+        |offset| cursor.witness().appended.is_some_and(|it| it.rules_out(offset, appended_at));
     if let Some(seen) = first.filter(|it| it.offset < cursor.next)
-        && (is_newer || !PartitionCursor::after(&seen).is_same(cursor))
+        && (is_newer(seen.offset) || !PartitionCursor::after(&seen).is_same(cursor))
     {
         return PollOutcome::Doubtful(reply.shown(seen.offset, cursor));
     }

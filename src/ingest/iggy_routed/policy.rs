@@ -1,9 +1,9 @@
 //! Applies `on_history_changed` and `on_offset_expired` for a routed mirror, and reports losses.
 
 use super::advice::report;
-use super::position::{Basis, PartitionCursor};
+use super::position::Basis;
 use crate::config::{InitialOffset, OnHistoryChanged, OnOffsetExpired, RoutedMirrorPlan};
-use crate::ingest::iggy::ledger::{Ledger, POSSIBLE_GAP};
+use crate::ingest::iggy::ledger::{Ledger, Move, POSSIBLE_GAP, Passing};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::problem::Problem;
@@ -33,42 +33,43 @@ pub(super) fn apply_on_history_changed(
     Ok(())
 }
 
-/// Stops the source, or returns the cursor in a log that has the offsets `log` left. `subject`
+/// Stops the source, or returns the cursor's move in a log that has the offsets `log` left. `subject`
 /// names the partition, whose cursor was at `next`. `has_had_ending` says that an earlier log of
 /// its topic has ended.
 pub(super) fn apply_on_offset_expired(
     plan: &RoutedMirrorPlan,
     cx: &mut SourceCtx<'_>,
-    (subject, ledger): (&str, Option<&mut Ledger>),
+    (subject, ledger): (&str, &mut Ledger),
     next: u64,
     log: std::ops::Range<u64>,
     has_had_ending: bool,
-) -> Result<PartitionCursor, SourceError> {
+) -> Result<(Move, Basis), SourceError> {
     let last = log.start - 1;
     let detail =
         format!("{subject}: retention removed offsets {next} to {last} before they were copied");
-    let cursor = match (plan.on_offset_expired, plan.initial_offset) {
+    let (to, basis) = match (plan.on_offset_expired, plan.initial_offset) {
         (OnOffsetExpired::Fail, _) => {
             return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
         }
         // A log that is owed from offset 0 is read from its first remaining message.
-        _ if next == 0 => PartitionCursor::at_log_start(log.start),
+        _ if next == 0 => (log.start, Basis::LogStart),
         (OnOffsetExpired::InitialOffset, InitialOffset::Latest) if log.end > log.start => {
-            PartitionCursor::reached(log.end)
+            (log.end, Basis::Reached)
         }
         (OnOffsetExpired::InitialOffset, InitialOffset::At(at)) if at > log.start => {
-            PartitionCursor::new(at, Basis::Configured)
+            (at, Basis::Configured)
         }
-        _ => PartitionCursor::at_log_start(log.start),
+        _ => (log.start, Basis::LogStart),
     };
-    let text = format!("offset_expired: {detail}; the copy continues at {}", cursor.next);
+    let text = format!("offset_expired: {detail}; the copy continues at {to}");
     // What seems to be the next log may be the former one without its tail, whose first messages
     // were copied before they expired.
     let may_be_copied = next == 0 && has_had_ending;
     let code = if may_be_copied { POSSIBLE_GAP } else { reason::OFFSET_EXPIRED.code };
-    match ledger.map_or(1, |ledger| ledger.observe_start(cursor.next)) {
+    let step = ledger.pass(to, Passing::Expired, cx.now.mono);
+    match step.lost() {
         0 => cx.warn(text),
         count => report(cx, (code, count), text),
     }
-    Ok(cursor)
+    Ok((step, basis))
 }

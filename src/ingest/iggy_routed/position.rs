@@ -9,10 +9,12 @@ use crate::batch::TopicName;
 use crate::config::{InitialOffset, ROUTED_MIRROR, RoutedMirrorPlan};
 use crate::iggy_wire::{MessageView, PartitionInfo, Record, TopicInfo};
 use crate::ingest::iggy::fingerprint::fingerprint;
-use crate::ingest::iggy::log_identity::{KnownLog, Observer, ShownMessage};
+use crate::ingest::iggy::ledger::{Accepted, Ledger, Move};
+use crate::ingest::iggy::log_identity::ShownMessage;
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
 use crate::statefile::witness::{AppendTime, KnownMessage, Witness};
+use crate::time::{Millis, UnixMicros};
 
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: ROUTED_MIRROR, version: 1 };
 /// A message above this size is large. It may not fit one reply together with the next message.
@@ -20,7 +22,7 @@ const MAX_OVERLAP_BYTES: usize = 16 << 10;
 /// The partitions that the position names as text.
 const MAX_SHOWN: usize = 16;
 
-/// The position in one partition. The default begins wherever the log does.
+/// The position in one partition. A default cursor reads from the log's first remaining message.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(super) struct PartitionCursor {
     pub next: u64,
@@ -66,10 +68,6 @@ impl PartitionCursor {
         PartitionCursor::new(next, Basis::Reached)
     }
 
-    pub fn at_log_start(next: u64) -> PartitionCursor {
-        PartitionCursor::new(next, if next > 0 { Basis::LogStart } else { Basis::Reached })
-    }
-
     pub fn after(message: &MessageView<'_>) -> PartitionCursor {
         let is_large = message.payload.len() + message.user_headers.len() > MAX_OVERLAP_BYTES;
         let basis = Basis::Message { hash: message_hash(message), is_large };
@@ -106,6 +104,11 @@ impl PartitionCursor {
         }
     }
 
+    /// Whether the copy begins at a time whose offset is not known yet.
+    pub fn awaits_time(self) -> bool {
+        matches!(self.basis, Basis::Since(_))
+    }
+
     pub fn has_message(self) -> bool {
         matches!(self.basis, Basis::Message { .. })
     }
@@ -133,18 +136,58 @@ pub(super) struct TopicPosition {
     pub is_started: bool,
     /// Microseconds since the Unix epoch; `None` until the topic has been seen.
     pub created_at: Option<u64>,
-    pub partitions: BTreeMap<u32, PartitionCursor>,
+    partitions: BTreeMap<u32, PartitionCursor>,
     /// The encoded ledgers, which are saved behind the [`ReplyFacts`]. A session takes them over.
     #[serde(skip)]
     pub ledgers: BTreeMap<u32, Vec<u8>>,
-    /// How often this process has moved on to another log.
-    #[serde(skip)]
-    pub endings: u32,
 }
 
 impl TopicPosition {
     pub fn cursor(&self, partition: u32) -> PartitionCursor {
         self.partitions.get(&partition).copied().unwrap_or_default()
+    }
+
+    pub fn cursors(&self) -> &BTreeMap<u32, PartitionCursor> {
+        &self.partitions
+    }
+
+    /// Moves a cursor past a message of the accepted page.
+    pub fn advance<T>(&mut self, id: u32, _: &Accepted<T>, cursor: PartitionCursor) {
+        self.partitions.insert(id, cursor);
+    }
+
+    /// Moves a cursor over offsets that the ledger has counted.
+    pub fn pass(&mut self, id: u32, step: &Move, basis: Basis) {
+        let is_first = basis == Basis::LogStart && step.to() == 0;
+        let basis = if is_first { Basis::Reached } else { basis };
+        self.partitions.insert(id, PartitionCursor::new(step.to(), basis));
+    }
+
+    /// Changes what a cursor knows of the message before it. The cursor keeps its offset.
+    pub fn set_witness(&mut self, id: u32, known: PartitionCursor) {
+        self.partitions.entry(id).and_modify(|it| *it = PartitionCursor { next: it.next, ..known });
+    }
+
+    /// Moves a cursor back to offset 0.
+    pub fn restart(&mut self, id: u32, basis: Basis) {
+        self.partitions.insert(id, PartitionCursor::new(0, basis));
+    }
+
+    /// Continues in the topic that was created at that time. `found` has the cursors after those
+    /// messages of it that are equal to the last ones read.
+    pub fn enter_topic(&mut self, created_at: u64, found: BTreeMap<u32, PartitionCursor>) {
+        self.created_at = Some(created_at);
+        self.partitions = found;
+    }
+
+    /// Takes over the moves without a message that a `later` position has made, in one partition or
+    /// in all. They need no ack, because all messages before them were acked.
+    pub fn adopt_moves(&mut self, later: &TopicPosition, only: Option<u32>) {
+        if (self.is_started, self.created_at) != (later.is_started, later.created_at) {
+            return self.clone_from(later);
+        }
+        let cursors = later.partitions.range(only.map_or(0..=u32::MAX, |id| id..=id));
+        self.partitions.extend(cursors.filter(|(_, cursor)| !cursor.has_message()));
     }
 
     /// Gives `cursor` to each partition that has none. Returns whether there was one.
@@ -167,30 +210,6 @@ impl TopicPosition {
                 InitialOffset::At(next) => PartitionCursor::new(next, Basis::Configured),
             });
         }
-    }
-
-    /// Gives a witness to each cursor at the end of a log that has no message left to be one.
-    /// A copy from the earliest message begins at that end. Returns whether a cursor has changed.
-    pub fn note_emptied_logs(&mut self, info: &TopicInfo, by: &Observer<'_>) -> bool {
-        let mut has_changed = false;
-        for row in info.partitions.iter().filter(|row| row.messages_count == 0 && row.end() > 0) {
-            let known = KnownLog {
-                topic_created_at: info.created_at,
-                partition: row.id,
-                ..KnownLog::default()
-            };
-            let cursor = self.cursor(row.id);
-            let is_at_end = match cursor.basis {
-                Basis::Earliest => true,
-                Basis::Reached | Basis::Configured => cursor.next == row.end(),
-                Basis::Message { .. } | Basis::Since(_) | Basis::LogStart => false,
-            };
-            if is_at_end && by.confirms_start(&known, row.end()) {
-                self.partitions.insert(row.id, PartitionCursor::at_log_start(row.end()));
-                has_changed = true;
-            }
-        }
-        has_changed
     }
 }
 
@@ -277,7 +296,16 @@ pub(crate) fn rewound(
     let mut position = MirrorPosition::decode(saved)?;
     let place = position.place(name);
     let topic = &mut position.topics[place];
-    topic.ledgers.retain(|id, _| partition.is_some_and(|partition| partition != *id));
+    // The logs that have followed the read one are still owed.
+    topic.ledgers.retain(|id, bytes| {
+        if partition.is_some_and(|partition| partition != *id) {
+            return true;
+        }
+        let mut ledger = Ledger::decode(bytes).unwrap_or_default();
+        ledger.end_reading(Millis(0));
+        *bytes = ledger.encode(UnixMicros(0));
+        ledger.knows_more_than(0)
+    });
     if let Some(partition) = partition {
         topic.partitions.insert(partition, PartitionCursor::default());
     } else {

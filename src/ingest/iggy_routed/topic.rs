@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::follow::Follow;
 use super::ledgers::TopicLedgers;
 use super::partition::PartitionReader;
-use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
+use super::position::{Basis, MirrorPosition, TopicPosition};
 use super::upstream::UpstreamRequest;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::ingest::iggy::ledger::{LossCause, Passing};
 use crate::ingest::iggy::log_identity::{Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::{Millis, UnixMicros};
 
@@ -38,6 +39,8 @@ pub(super) struct UpstreamTopic {
     /// The doubt whether the name still belongs to the topic that was read.
     judge: Judge,
     pub ledgers: TopicLedgers,
+    /// When the ledgers last had a look. The answers to earlier requests must not contradict it.
+    pub looked_at: Millis,
 }
 
 impl UpstreamTopic {
@@ -68,14 +71,32 @@ impl UpstreamTopic {
 
     /// Places a cursor at the `offset` that was found for its start time. A partition that is newer
     /// than that time is read whole instead, because a deleted topic may have given the answer.
-    pub fn start_at_found_offset(&self, position: &mut MirrorPosition, id: u32, offset: u64) {
-        let cursor = match (position.cursor(self.place, id).basis, self.rows.get(id as usize)) {
+    pub fn start_at_found_offset(
+        &mut self,
+        saved: &mut TopicPosition,
+        id: u32,
+        offset: u64,
+        now: Millis,
+    ) {
+        match (saved.cursor(id).basis, self.rows.get(id as usize)) {
             (Basis::Since(time), Some(row)) if row.is_empty_and_newer_than(UnixMicros(time)) => {
-                PartitionCursor::default()
+                saved.restart(id, Basis::Earliest)
             }
-            _ => PartitionCursor::reached(offset),
-        };
-        position.topics[self.place].partitions.insert(id, cursor);
+            _ => {
+                let step = self.ledgers.get(saved, id).pass(offset, Passing::Start, now);
+                saved.pass(id, &step, Basis::Reached)
+            }
+        }
+    }
+
+    /// Whether a lookup shows another topic or partition in place of one that was read.
+    pub fn has_other_partition(&self, saved: &TopicPosition, info: &TopicInfo) -> bool {
+        saved.created_at != Some(info.created_at)
+            || info.partitions.iter().any(|row| self.is_added_again(row))
+    }
+
+    pub fn is_added_again(&self, row: &PartitionInfo) -> bool {
+        self.ledgers.balance(row.id).ending == Some(LossCause::AddedAgain)
     }
 
     /// Says why the topic of a lookup cannot be believed yet, if that is so.

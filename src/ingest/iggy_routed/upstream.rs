@@ -4,6 +4,7 @@
 //! The polls of all partitions run side by side. A topic's own lookup waits for its polls, and they
 //! wait for it, because each must see what the other has found.
 
+pub(super) mod looks;
 mod lookups;
 mod polls;
 
@@ -22,6 +23,7 @@ use crate::batch::TopicName;
 use crate::config::RoutedMirrorPlan;
 use crate::iggy_wire::{Record, Reply, Request};
 use crate::ingest::iggy::evidence::Evidence;
+use crate::ingest::iggy::ledger::Accepted;
 use crate::ingest::iggy::watcher::TopicChange;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
@@ -45,7 +47,7 @@ pub(super) enum UpstreamRequest {
 }
 
 impl UpstreamRequest {
-    fn topic(self) -> Option<usize> {
+    pub fn topic(self) -> Option<usize> {
         use UpstreamRequest::{CreateStream, CreateTopic, Follow, Lookup, Poll, Roster};
         match self {
             Roster => None,
@@ -62,7 +64,7 @@ impl UpstreamRequest {
 pub(super) struct PolledPage {
     pub topic: usize,
     pub partition: u32,
-    pub records: VecDeque<Record>,
+    pub records: Accepted<VecDeque<Record>>,
     pub bytes: u64,
     /// The end of the log, according to that reply.
     pub end: u64,
@@ -72,10 +74,10 @@ pub(super) struct PolledPage {
 pub(super) enum AnswerEffect {
     None,
     Page(PolledPage),
-    /// The position has changed without a message.
+    /// The position has changed without a message, which every earlier position does too.
     Moved,
-    /// The topic at this place has its starting point, which every earlier position takes too.
-    Started(usize),
+    /// The topic has its starting point, which must be saved before its first poll.
+    Started,
 }
 
 /// What the current session knows. Each start of the source begins with a new one.
@@ -146,10 +148,36 @@ impl UpstreamSession {
         has_moved
     }
 
-    fn handle_node_count(&mut self, cx: &mut SourceCtx<'_>, count: usize) {
-        self.nodes.handle_roster(count);
+    fn handle_roster(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        answer: LinkAnswer,
+    ) -> Result<(), SourceError> {
+        self.nodes.handle_roster(match answer {
+            LinkAnswer::Reply(Reply::Cluster(nodes)) if !nodes.is_empty() => nodes.len(),
+            LinkAnswer::Refused(error) if error.is_passing() => {
+                return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
+            }
+            _ => self.plan.from.addresses.len(),
+        });
         if self.nodes.may_lag() {
             cx.request(Action::CompareNodes(self.plan.from.key.clone()));
+        }
+        Ok(())
+    }
+
+    /// Whether all messages are acked that were read from the partitions which `request` concerns.
+    fn is_acked(
+        &self,
+        request: UpstreamRequest,
+        position: &MirrorPosition,
+        acked: &MirrorPosition,
+    ) -> bool {
+        let Some(place) = request.topic().map(|topic| self.place(topic)) else { return true };
+        let is_acked = |id: &u32| position.cursor(place, *id).next == acked.cursor(place, *id).next;
+        match request {
+            UpstreamRequest::Poll(_, id) => is_acked(&id),
+            _ => position.topics[place].cursors().keys().all(is_acked),
         }
     }
 
@@ -297,12 +325,12 @@ impl UpstreamSession {
             for (id, partition) in (0..).zip(&topic.partitions) {
                 let (end, at) = partition.end?;
                 let cursor = position.cursor(topic.place, id);
-                let awaits_start = matches!(cursor.basis, Basis::Since(_));
-                let end =
-                    if awaits_start { end } else { end.max(evidence.end(name, created_at, id)) };
+                let balance = topic.ledgers.balance(id);
+                let seen = balance.end.max(evidence.end(name, created_at, id));
+                let end = if cursor.awaits_time() { end } else { end.max(seen) };
                 // The messages of a log that is too short may all be new.
                 let is_short = end < cursor.next && cursor.basis != Basis::Configured;
-                if is_short || partition.is_contradicted() {
+                if is_short || partition.is_contradicted() || balance.ending.is_some() {
                     return None;
                 }
                 lag = lag.saturating_add(end.saturating_sub(cursor.next));
@@ -337,7 +365,7 @@ impl UpstreamSession {
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        position: &mut MirrorPosition,
+        (position, acked): (&mut MirrorPosition, &MirrorPosition),
         QueuedAnswer { request: step, asked_at, answer }: QueuedAnswer,
     ) -> Result<AnswerEffect, SourceError> {
         use UpstreamRequest::{CreateStream, CreateTopic, Follow, Lookup, Poll, Roster};
@@ -346,18 +374,13 @@ impl UpstreamSession {
         } else {
             self.set_asking(step, false);
         }
+        let is_acked = self.is_acked(step, position, acked);
         match (step, answer) {
             (_, LinkAnswer::Failed(reason, detail)) => {
                 return Err(SourceError::Retry(reason, detail));
             }
             (Follow(topic), answer) => return self.handle_followed(cx, position, topic, answer),
-            (Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
-                self.handle_node_count(cx, nodes.len());
-            }
-            (Roster, LinkAnswer::Refused(error)) if error.is_passing() => {
-                return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
-            }
-            (Roster, _) => self.handle_node_count(cx, self.plan.from.addresses.len()),
+            (Roster, answer) => self.handle_roster(cx, answer)?,
             // The stream may exist. After any other refusal the topic is refused too.
             (CreateStream(topic), _) => {
                 self.topics[topic].creation = Some(CreateTopic(topic));
@@ -366,14 +389,21 @@ impl UpstreamSession {
                 self.handle_refused_creation(cx.now.mono, topic, error);
             }
             (CreateTopic(topic), _) => self.topics[topic].creation = None,
+            // A later look has overtaken these answers. Their requests stay due.
+            (Lookup(topic), _) if asked_at < self.topics[topic].looked_at => {}
+            (Poll(topic, id), _)
+                if asked_at < self.topics[topic].looked_at
+                    && self.topics[topic].ledgers.balance(id).ending.is_some() => {}
             (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
-                return self.handle_lookup(cx, position, topic, info.as_ref());
+                return self.handle_lookup(cx, position, topic, info.as_ref(), is_acked);
             }
             (Poll(topic, id), LinkAnswer::Polled(polled, conn)) => {
-                return self.handle_polled(cx, position, (topic, id, asked_at), &polled, conn);
+                let poll = (topic, id, asked_at);
+                return self.handle_polled(cx, position, poll, (&polled, conn), is_acked);
             }
             (Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
-                self.topics[topic].start_at_found_offset(position, id, offset);
+                let saved = &mut position.topics[self.place(topic)];
+                self.topics[topic].start_at_found_offset(saved, id, offset, cx.now.mono);
                 return Ok(AnswerEffect::Moved);
             }
             (Poll(topic, id), LinkAnswer::Offset(None)) => {

@@ -165,10 +165,7 @@ fn add_owed(
     entry: &FeedState,
     logs: &SavedAcks,
 ) {
-    let end = Ledger::of_entry(entry, &logs.log_of(entry)).balance().end;
-    if end <= entry.position || entry.gaps.last().is_some_and(|gap| gap.last >= entry.position) {
-        return;
-    }
+    let Some(end) = Ledger::owed_end(entry, &logs.log_of(entry)) else { return };
     let created_at = entry.upstream_created_at;
     let absent = CopyProgress { created_at, ..CopyProgress::default() };
     let shown = partitions.entry((entry.upstream.clone(), entry.partition)).or_insert(absent);

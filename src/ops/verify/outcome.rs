@@ -162,6 +162,9 @@ pub(crate) struct Verified {
     pub problems: Vec<(Exit, String)>,
     /// The messages of the matching topics that the mirror refuses to copy.
     pub refused_messages: u64,
+    /// The messages that the mirror has seen and upstream no longer shows, until they are copied or
+    /// reported as lost.
+    pub doubted_messages: u64,
     pub sole_nodes: Vec<SoleNode>,
 }
 
@@ -221,9 +224,12 @@ impl Verified {
         lines
     }
 
-    /// Whether every message that upstream holds was compared, and is equal.
+    /// Whether every message that upstream holds was compared, and is equal, and none is in doubt.
     pub fn is_complete(&self) -> bool {
-        self.exit() == Exit::Ok && self.intact() == 0 && self.tally().left_out == 0
+        self.exit() == Exit::Ok
+            && self.doubted_messages == 0
+            && self.intact() == 0
+            && self.tally().left_out == 0
     }
 
     fn intact(&self) -> usize {
@@ -260,6 +266,7 @@ impl Verified {
             (tally.sampled_out, "sampled out"),
             (tally.before_since, "older than the compared range"),
             (tally.before_start, "before the start of the saved copy"),
+            (self.doubted_messages, "seen by the mirror and missing upstream"),
         ] {
             text.extend((count > 0).then(|| format!(", {count} {what}")));
         }

@@ -20,7 +20,7 @@ use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
 use crate::ingest::iggy::fingerprint::fingerprint;
-use crate::ingest::iggy::ledger::LogLoss;
+use crate::ingest::iggy::ledger::{LogLoss, Move};
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
@@ -294,11 +294,12 @@ impl MirrorCheckpoint {
     /// entry had a position, a new epoch begins.
     pub fn start_copy(
         &mut self,
-        start: u64,
+        start: Move,
         end: u64,
         upstream_created_at: u64,
         downstream_created_at: u64,
     ) {
+        let start = start.to();
         if self.has_position {
             self.new_epoch();
         }
@@ -316,8 +317,8 @@ impl MirrorCheckpoint {
 
     /// Moves a copy that has just started past `last`, because the destination already has the
     /// messages up to it.
-    pub fn continue_after_copies(&mut self, last: LastMessage) {
-        self.state_entry.position = last.offset + 1;
+    pub fn continue_after_copies(&mut self, step: Move, last: LastMessage) {
+        self.state_entry.position = step.to();
         self.state_entry.last = Some(last);
         self.needs_urgent_save = true;
     }
@@ -350,19 +351,20 @@ impl MirrorCheckpoint {
         self.state_entry.last = before;
     }
 
-    /// Starts the copy again after the destination was lost: upstream offset `start` lands at
-    /// offset `end` of the topic created at `created_at`. Uncopied messages below `start` are
+    /// Starts the copy again after the destination was lost: the offset of `step` lands at
+    /// offset `end` of the topic created at `created_at`. Uncopied messages below it are
     /// recorded as a gap. `stray_messages` is the number of messages that were appended to the
     /// destination after its loss. If they are sent again, they are recorded as duplicates (a
     /// repeat record).
     pub fn restart_after_destination_loss(
         &mut self,
         ctx: &Ctx<'_>,
-        start: u64,
+        step: Move,
         end: u64,
         stray_messages: u64,
         created_at: u64,
     ) {
+        let start = step.to();
         let position = self.state_entry.position;
         let found_at = ctx.now.wall.0;
         let is_same_topic = created_at == self.state_entry.downstream_created_at;
@@ -378,7 +380,7 @@ impl MirrorCheckpoint {
             let (first, last) = (position.max(start), next - 1);
             self.state_entry.record_repeat(Repeat { first, last, found_at });
         }
-        self.start_copy(start, end, self.state_entry.upstream_created_at, created_at);
+        self.start_copy(step, end, self.state_entry.upstream_created_at, created_at);
         if let Some(offset) = sole {
             self.state_entry.record_repeat(Repeat { first: offset, last: offset, found_at });
             self.count_lost(1);
@@ -464,7 +466,7 @@ impl MirrorCheckpoint {
         }
         let count = ends.map_or(position - first, |(end, expected)| self.map.count(end, expected));
         match ends.filter(|_| self.maps_offsets) {
-            Some((end, _)) => self.adopt_compared_position(ctx, first, end, None),
+            Some((end, _)) => self.set_compared_position(ctx, first, end, None),
             None => self.resend_balanced_from(ctx, first, cause),
         }
         let FeedState { gaps, counters, .. } = &mut self.state_entry;
@@ -580,6 +582,16 @@ impl MirrorCheckpoint {
     pub fn adopt_compared_position(
         &mut self,
         ctx: &Ctx<'_>,
+        position: Move,
+        end: u64,
+        last: Option<Fingerprint>,
+    ) {
+        self.set_compared_position(ctx, position.to(), end, last);
+    }
+
+    fn set_compared_position(
+        &mut self,
+        ctx: &Ctx<'_>,
         position: u64,
         end: u64,
         last: Option<Fingerprint>,
@@ -622,8 +634,9 @@ impl MirrorCheckpoint {
 
     /// Moves the position forward to upstream offset `to`, which will land at destination offset
     /// `end`, and records the offsets in between as a gap.
-    pub fn skip_as_gap(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
+    pub fn skip_as_gap(&mut self, ctx: &Ctx<'_>, to: Move, end: u64) {
         let from = self.state_entry.position;
+        let to = to.to();
         // If the only copied message is missing at the destination, it is not recorded as a gap
         // yet. Only the next append shows whether it was lost or removed by retention.
         let is_sole =
@@ -653,14 +666,18 @@ impl MirrorCheckpoint {
 
     /// Like [`MirrorCheckpoint::skip_as_gap`], but records no gap. This is for a hole: offsets that
     /// upstream never gave to a message.
-    pub fn continue_at(&mut self, to: u64, end: u64) {
+    pub fn skip_hole(&mut self, to: Move, end: u64) {
+        self.continue_at(to.to(), end);
+    }
+
+    fn continue_at(&mut self, to: u64, end: u64) {
         self.map.push(to, end);
         self.state_entry.position = to;
     }
 
     /// Leaves out the message at the position and requests the save. A gap record that ends right
     /// before it grows by one.
-    pub fn skip_message(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn skip_message(&mut self, ctx: &mut Ctx<'_>, next: Move) {
         let offset = self.state_entry.position;
         let end = self.expected_destination_end().unwrap_or(0);
         // The same message is skipped again when the feed copies a lost tail again. It is counted
@@ -678,7 +695,7 @@ impl MirrorCheckpoint {
                 self.state_entry.record_gap(gap, 1);
             }
         }
-        self.continue_at(offset + 1, end);
+        self.continue_at(next.to(), end);
         self.save_before_send(ctx);
     }
 
@@ -721,8 +738,8 @@ impl MirrorCheckpoint {
 
     /// Moves the position over the gap from [`MirrorCheckpoint::next_recorded_gap`], to the offset
     /// `to` after it.
-    pub fn move_past_recorded_gap(&mut self, ctx: &mut Ctx<'_>, to: u64) {
-        self.state_entry.position = to;
+    pub fn move_past_recorded_gap(&mut self, ctx: &mut Ctx<'_>, to: Move) {
+        self.state_entry.position = to.to();
         self.mark_changed(ctx);
     }
 

@@ -13,9 +13,10 @@ use super::history::{UpstreamHistory, first_message};
 use super::parts::{FeedConfig, Flow, fail_with_cause};
 use super::resuming::locate::CopyStart;
 use super::stop::destination_lost_reason;
+use crate::batch::Fingerprint;
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{Polled, Verify};
-use crate::ingest::iggy::ledger::LogLoss;
+use crate::ingest::iggy::ledger::{LogLoss, Move, Passing};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
 
@@ -41,6 +42,17 @@ impl CopyState<'_> {
         self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause().is_some()
     }
 
+    /// Asks the ledger to let the position move `to` that offset.
+    pub fn pass(&mut self, ctx: &Ctx<'_>, to: u64, why: Passing) -> Move {
+        self.history.pass(self.checkpoint, ctx, to, why)
+    }
+
+    /// Moves the position to where a comparison has found the copy's `end`.
+    pub fn adopt_copies(&mut self, ctx: &Ctx<'_>, to: u64, end: u64, last: Option<Fingerprint>) {
+        let step = self.pass(ctx, to, Passing::Copied);
+        self.checkpoint.adopt_compared_position(ctx, step, end, last);
+    }
+
     /// Begins the copy of another log, or of the same one if the destination was lost. `polled` is
     /// the reply that has shown the start.
     pub fn start_copy(
@@ -58,9 +70,10 @@ impl CopyState<'_> {
             && (at.offset, self.checkpoint.position()) == (0, 0)
             && self.checkpoint.expected_destination_end() == Some(end);
         if self.history.begin_new_copy(self.checkpoint) {
+            let step = self.pass(ctx, at.offset, Passing::Recorded);
             self.checkpoint.restart_after_destination_loss(
                 ctx,
-                at.offset,
+                step,
                 end,
                 messages_appended_after_loss,
                 created_at,
@@ -71,7 +84,8 @@ impl CopyState<'_> {
             let expired = self.history.begin_reading(start, ctx.now.mono);
             let owed_from = expired.filter(LogLoss::is_certain).map(|loss| loss.first);
             self.checkpoint.mark_outdated_gaps(upstream);
-            self.checkpoint.start_copy(at.offset, end, upstream, created_at);
+            let step = self.pass(ctx, at.offset, Passing::Start);
+            self.checkpoint.start_copy(step, end, upstream, created_at);
             self.checkpoint.set_message_before_start(at.message_before_start);
             self.checkpoint.record_gap_before_start(ctx, at.forgotten_position.or(owed_from));
             if let Some(loss) = expired.filter(|_| owed_from.is_none()) {

@@ -456,7 +456,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history_mut().handle_resumed(ctx.now.mono);
+        parts.upstream.history_mut().handle_resumed(&parts.checkpoint, ctx.now.mono);
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());

@@ -21,7 +21,7 @@ use crate::iggy_wire::uptime::started_by;
 use crate::iggy_wire::v08::CreationTime;
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, Reply, TopicInfo};
 use crate::ingest::iggy::fingerprint::{end_of_log_shown, fingerprint, is_from_deleted_topic};
-use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause};
+use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause, Move, Passing};
 use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
@@ -123,6 +123,11 @@ impl UpstreamHistory {
     pub fn ledger_at(&mut self, checkpoint: &MirrorCheckpoint) -> &mut Ledger {
         self.ledger.record_position(checkpoint.position());
         &mut self.ledger
+    }
+
+    /// See [`Ledger::pass`].
+    pub fn pass(&mut self, from: &MirrorCheckpoint, ctx: &Ctx<'_>, to: u64, why: Passing) -> Move {
+        self.ledger_at(from).pass(to, why, ctx.now.mono)
     }
 
     /// Moves the feed to `conn`, and returns the connection that it leaves.
@@ -287,6 +292,18 @@ impl UpstreamHistory {
                 self.adopt_witness(checkpoint, shown.first)
             }
             _ => {}
+        }
+    }
+
+    /// Returns whether a feed that does not copy must poll the head of a later log.
+    pub fn poll_head(&mut self) -> bool {
+        self.ledger.has_later_log() && self.ledger.poll_head(self.balance().later_end)
+    }
+
+    pub fn handle_head(&mut self, conns: &Conns, shown: ShownLog, now: Millis) {
+        if self.ledger.has_later_log() {
+            self.ledger.observe_head(shown, Witness::default(), &self.node.observer(conns), now);
+            self.is_witness_unsaved = true;
         }
     }
 
@@ -603,7 +620,13 @@ impl UpstreamHistory {
     }
 
     /// Records that a resume has found the copied log, or has begun to copy another.
-    pub fn handle_resumed(&mut self, now: Millis) {
+    pub fn handle_resumed(&mut self, checkpoint: &MirrorCheckpoint, now: Millis) {
+        let position = checkpoint.position();
+        if self.topic.row().is_some_and(|row| row.start() >= position)
+            && self.balance().ending.is_some()
+        {
+            self.ledger_at(checkpoint).observe_start(position, now);
+        }
         if self.balance().is_closed {
             self.begin_reading(0, now);
         }

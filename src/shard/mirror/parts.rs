@@ -21,6 +21,7 @@ use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, Run, Verify, record};
+use crate::ingest::iggy::ledger::Accepted;
 use crate::net::error::ConnFailure;
 use crate::pacing::PacedTransfer;
 use crate::sabotage::Sabotage;
@@ -469,11 +470,11 @@ impl MirrorFeedComponents {
     }
 
     /// Passes new records to the writer. The time for which they wait counts from now.
-    pub fn queue_for_sending(&mut self, now: Millis, run: Run) {
+    pub fn queue_for_sending(&mut self, now: Millis, run: Accepted<Run>) {
         if self.destination.writer().is_empty() {
             self.health.record_progress(now);
         }
-        self.destination.writer_mut().push(run);
+        self.destination.writer_mut().push(run.into_inner());
     }
 
     /// Tells `health` whether messages are waiting to be copied, because only then can the feed be

@@ -15,7 +15,8 @@ use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
 use crate::iggy_client::event::ConnId;
 use crate::iggy_client::wait::Finding;
-use crate::iggy_wire::{Polled, Verify};
+use crate::iggy_wire::{Polled, Run, Verify};
+use crate::ingest::iggy::ledger::{Accepted, ShownMessages};
 use crate::ingest::iggy::reader::{ChangeHint, Reader};
 use crate::shard::event::{FeedSpec, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Conns};
@@ -158,6 +159,20 @@ impl Upstream {
         true
     }
 
+    /// Shows the ledger the messages that the reader has just read. `appended_at` is the time of
+    /// the reply's first record.
+    pub fn accept(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        run: Run,
+        appended_at: Option<u64>,
+    ) -> Accepted<Run> {
+        let offsets = run.first_offset()..run.next_offset();
+        let shown = ShownMessages { offsets, appended_at, log_end: self.reader.end() };
+        self.history.ledger_at(checkpoint).accept(run, shown, ctx.now.mono)
+    }
+
     /// Shows the ledger the reported end, if it came with records that continue the copied log or
     /// has been confirmed as the end of that log.
     pub fn confirm_end_if_read(
@@ -233,6 +248,7 @@ impl Upstream {
         last: Option<Fingerprint>,
     ) {
         self.reader.seek(checkpoint.position(), last);
+        self.reader.saved_append_time = self.history.known_log(checkpoint).witness.appended;
         self.next_recorded_gap = checkpoint.next_recorded_gap();
         if checkpoint.is_at_initial_offset(initial) {
             self.reader.wait_for_cursor();

@@ -4,11 +4,12 @@
 
 use crate::sim::faults::GRACE;
 use crate::sim::histories::engine::Engine;
+use crate::sim::histories::ledger::*;
 use crate::sim::histories::trial::{Setup, Trial};
 use crate::sim::scenario::Policy;
 
 /// The default of `reset_grace`, in milliseconds.
-const LONG_GRACE: u64 = 60_000;
+pub const LONG_GRACE: u64 = 60_000;
 
 pub struct Story {
     pub name: &'static str,
@@ -16,7 +17,7 @@ pub struct Story {
 }
 
 /// The setup with a single server, and with three nodes.
-fn both_layouts(setup: Setup) -> [Setup; 2] {
+pub fn both_layouts(setup: Setup) -> [Setup; 2] {
     [false, true].map(|is_cluster| Setup { is_cluster, ..setup })
 }
 
@@ -266,19 +267,12 @@ fn a_backlog_that_status_has_shown_is_purged(engine: Engine) {
             }
         }
         assert!(shows_backlog(&trial), "{:?}", trial.report());
-        trial.oracle.handle_shown_lag();
         let backlog = Vec::from_iter(trial.oracle.held());
         trial.purge();
         trial.settle();
         let lost = backlog.iter().filter(|serial| !trial.oracle.is_copied(**serial)).count() as u64;
         let (certain, suspected) = trial.reported_losses();
         assert!(lost > 1, "the mirror was too fast for this test");
-        if engine == Engine::Routed && policy == Policy::Stop {
-            // A routed mirror that stops states the count in its problem.
-            let stop = trial.report().expect("a source").condition.detail;
-            assert!(stop.contains(&format!("; {lost} messages")), "{lost} are lost: {stop}");
-            continue;
-        }
         assert!(certain + suspected >= lost, "{certain} and {suspected} of {lost} are reported");
     }
 }
@@ -292,9 +286,7 @@ fn an_expired_backlog_is_purged_within_the_grace(engine: Engine) {
     trial.run_for(GRACE);
     purge_and_outgrow(&mut trial);
     let (certain, suspected) = trial.reported_losses();
-    // A routed mirror counts an expiry only once a later message shows where it has ended.
-    let expected = if engine == Engine::Plain { 100 } else { 1 };
-    assert!(certain + suspected >= expected, "{:?}", trial.sim.world.losses);
+    assert!(certain + suspected >= 100, "{:?}", trial.sim.world.losses);
 }
 
 fn the_address_leads_to_another_cluster_for_a_while(engine: Engine) {
@@ -378,4 +370,16 @@ stories! {
     the_address_leads_to_another_cluster_for_a_while,
     the_middle_of_a_chain_is_purged_and_refilled,
     the_state_is_restored_from_before_a_purge,
+    a_rewritten_log_ends_with_the_same_messages,
+    a_recreated_log_expires_before_it_is_seen,
+    a_new_partition_expires_before_it_is_seen,
+    a_replaced_partition_expires_before_it_is_seen,
+    upstream_crashes_and_loses_a_backlog,
+    upstream_is_restored_without_a_backlog,
+    a_crash_empties_a_copied_log,
+    a_log_ends_during_an_outage,
+    a_backlog_ends_just_before_a_cutover_or_a_restart,
+    a_partition_with_a_backlog_is_removed,
+    a_partition_is_removed_while_the_daemon_is_down,
+    a_backlog_expires_during_a_pause,
 }

@@ -11,12 +11,9 @@ use crate::time::Now;
 
 use crate::sim::disk::Disk;
 use crate::sim::histories::upstream::TOPIC;
-use crate::sim::link::LinkWorker;
 use crate::sim::run::Sim;
 
 const SOURCE: &str = "mirror";
-/// A routed mirror that reads makes a request at least this often, in milliseconds.
-const LONGEST_SILENCE: u64 = 3000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engine {
@@ -48,14 +45,6 @@ impl Engine {
             Engine::Plain => TOPIC,
             Engine::Routed => ("routed-shop", TOPIC.1),
         }
-    }
-
-    /// Whether the mirror makes requests to upstream. A routed one makes none while its batches
-    /// wait for the destination.
-    pub fn asks_upstream(self, sim: &Sim) -> bool {
-        let Some(daemon) = &sim.daemon else { return false };
-        let is_recent = |link: &LinkWorker| sim.world.agenda.now() < link.sent_at + LONGEST_SILENCE;
-        self == Engine::Plain || daemon.link.as_ref().is_some_and(is_recent)
     }
 
     /// Returns `None` while no daemon runs, or the partition has no feed.

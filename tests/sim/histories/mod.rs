@@ -4,7 +4,7 @@
 //! A [`trial`] is that world. [`upstream`] changes its log, [`nodes`] lets single nodes show
 //! another one, and [`engine`] hides what differs between the engines. [`directed`] has a test for
 //! each known hazard, and [`random`] combines them by chance. [`planted_bugs`] shows that they test
-//! every rule of the judge.
+//! every rule of the judge. [`ledger`] has the stories in which only the count reveals a loss.
 //!
 //! ```text
 //! cargo test --lib sim::histories::                                all of them
@@ -14,6 +14,7 @@
 
 mod directed;
 pub mod engine;
+mod ledger;
 mod nodes;
 mod oracle;
 mod planted_bugs;

@@ -1,22 +1,29 @@
-//! Knows every log that the partition has had, and checks the copy and the reports against them.
+//! Knows every log that the partition has had, and holds the copy and the reports to the equation
 //!
-//! * No message is copied twice, out of order, from before the start or from another cluster.
-//! * At rest, the copy has every message that a majority still has, unless the source has stopped.
-//! * Any other message from the start of a log's copy on is copied or reported, if the mirror has
-//!   passed it or has had [`NOTICE`] to learn of it.
-//! * No certain loss counts a message that was copied, or that a majority still has.
-//! * A lag of 0 is never dated after a message that is not copied.
+//! ```text
+//! seen - owed_from = copied + lost + waiting
+//! ```
 //!
-//! [`Excuses`], [`Oracle::is_countable`] and [`Life::resembles_kept_log`] have the exceptions.
-//! Reports name no log, so losses are compared by their sums.
+//! `seen` comes from upstream's replies ([`Sightings`]), `copied` from the destination, and `lost`
+//! and `waiting` from the losses and the lag that a user reads. `owed_from` follows the start
+//! policy for the first log, and is 0 for every later one. Reports name no log, so only sums count.
+//!
+//! A missing message has one of three excuses. It came and went between two looks, so that it is no
+//! part of `seen`, or retention has hidden the end of its log ([`Oracle::hidden_position`]), or a
+//! log of which nothing was copied was purged and has regrown ([`Oracle::has_regrown_unseen`]).
+//! Besides, no message is copied twice, out of order or from before the start ([`Repeats`]).
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
+use crate::status::Status;
 use crate::status::losses::{LossKind, LossLedger};
 
-use crate::sim::histories::engine::{Engine, Report};
+use crate::sim::histories::engine::Report;
+use crate::sim::sightings::{IDENTIFY_TIME, Look, Sightings};
 
-/// A running mirror learns of a message within this many microseconds, even if it cannot copy it.
+/// A running daemon looks at a message within this many microseconds, even if it cannot copy it.
+/// It has as long again to show the message in its lag or its losses.
 pub const NOTICE: u64 = 12_000_000;
 
 /// Identifies a message. Messages are numbered in the order of their first append.
@@ -25,93 +32,104 @@ pub type Serial = usize;
 /// How a log has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
+    /// The topic or the partition is a new one, which every lookup shows.
     Creation,
     Purge,
-    /// A purge after which the previous log's messages from this offset on were appended again.
-    Refill {
-        from: usize,
-    },
+    /// Upstream has returned from a crash or a restore with a part of what it had.
+    Recovery,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    offset: u64,
+    serial: Serial,
+    appended_at: u64,
+}
+
+/// The messages that a log has had. The offsets that a crash has skipped have no entry.
+#[derive(Clone, Debug, Default)]
+pub struct Content {
+    entries: Vec<Entry>,
+    /// Retention has removed the offsets below this one.
+    log_start: u64,
+    /// The number of offsets that crashes have skipped.
+    skipped: u64,
+}
+
+impl Content {
+    /// What a crash leaves, which keeps the offsets below `end` and then skips `skip` offsets.
+    pub fn after_crash(mut self, end: u64, skip: u64) -> Content {
+        self.entries.retain(|entry| entry.offset < end);
+        self.skipped += skip;
+        self
+    }
+
+    fn held(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.offset >= self.log_start)
+    }
 }
 
 /// One log of the partition. Its times are in microseconds.
 #[derive(Debug)]
 struct Life {
-    origin: Origin,
+    /// The number of creations so far. Logs that differ in it have different creation times.
+    creation: usize,
     began_at: u64,
-    /// By offset, the message and the time of its append.
-    messages: Vec<(Serial, u64)>,
-    /// Retention has removed the offsets below this one.
-    log_start: usize,
-    /// The mirror does not answer for the offsets below this one.
-    copy_start: usize,
-    /// The mirror had saved `copy_start` before anything else happened.
-    has_saved_start: bool,
-    /// The mirror has had the time to learn of the offsets below this one.
-    noticed_end: usize,
-    /// The messages from this offset on are also those of another log.
-    own_end: Option<usize>,
-    /// Lookups have had the time to show that this is not the previous log.
-    is_evident: bool,
-    /// The end of the previous log, if a node that is cut off has kept it.
-    kept_end: Option<usize>,
+    content: Content,
+    /// When retention has raised the start, and to which offset.
+    trims: Vec<(u64, u64)>,
+    /// The offset after the last message that was copied or unwanted when the log ended.
+    final_position: u64,
 }
 
-impl Life {
-    fn new(origin: Origin, began_at: u64) -> Life {
-        Life {
-            origin,
-            began_at,
-            messages: Vec::new(),
-            log_start: 0,
-            copy_start: 0,
-            has_saved_start: false,
-            noticed_end: 0,
-            own_end: matches!(origin, Origin::Refill { .. }).then_some(0),
-            is_evident: false,
-            kept_end: None,
-        }
-    }
-
-    /// Whether the log may have been as long as the kept one at `time` or later. The nodes are
-    /// compared by their offsets, so they then seem to have the same log.
-    fn resembles_kept_log(&self, time: u64) -> bool {
-        self.kept_end.is_some_and(|end| {
-            self.messages.len() >= end && self.messages.get(end).is_none_or(|(_, at)| *at >= time)
-        })
-    }
-
-    fn serials(&self, from: usize) -> impl Iterator<Item = Serial> {
-        self.messages.iter().skip(from).map(|(serial, _)| *serial)
-    }
-}
-
-/// The events that suspend a rule for the rest of a trial.
+/// The events after which a mirror may send a message again. None excuses a missing message.
 #[derive(Debug, Default)]
-pub struct Excuses {
+pub struct Repeats {
     /// The mirror may have forgotten messages that it has sent.
     pub may_repeat: bool,
     /// The mirror may have forgotten a report that it has made, or a copy of what it reports.
     pub may_overcount: bool,
-    /// The mirror may have forgotten how far it has come, and so cannot count what it has missed.
-    pub may_undercount: bool,
     /// A log that seemed new to the mirror had messages of the copy.
     pub has_false_new_log: bool,
     /// The policy or the operator has ordered that a new log is copied, whatever it holds.
     pub copies_any_log: bool,
+    /// The messages that a producer has written again, and that are therefore new ones.
+    pub rewritten: BTreeSet<Serial>,
 }
 
 #[derive(Debug)]
 pub struct Oracle {
-    engine: Engine,
+    /// The mirror's `reset_grace`, in microseconds.
+    grace: u64,
     lives: Vec<Life>,
     copied: BTreeSet<Serial>,
-    pub excuses: Excuses,
+    /// The messages of the first log below `owed_from`.
+    unwanted: BTreeSet<Serial>,
+    /// The number of the newest message, plus one.
+    written: usize,
+    /// Whether an old message has been appended or restored after newer ones.
+    has_returned_messages: bool,
+    /// The true losses that the logs do not show: uncopied messages that have returned in a later
+    /// log, and the messages of other partitions.
+    pub other_losses: u64,
+    pub repeats: Repeats,
 }
 
 impl Oracle {
-    pub fn new(engine: Engine, now: u64) -> Oracle {
-        let lives = vec![Life::new(Origin::Creation, now)];
-        Oracle { engine, lives, copied: BTreeSet::new(), excuses: Excuses::default() }
+    pub fn new(grace: u64, now: u64) -> Oracle {
+        let content = Content::default();
+        let first =
+            Life { creation: 0, began_at: now, content, trims: Vec::new(), final_position: 0 };
+        Oracle {
+            grace,
+            lives: vec![first],
+            copied: BTreeSet::new(),
+            unwanted: BTreeSet::new(),
+            written: 0,
+            has_returned_messages: false,
+            other_losses: 0,
+            repeats: Repeats::default(),
+        }
     }
 
     fn life(&self) -> &Life {
@@ -122,18 +140,27 @@ impl Oracle {
         self.lives.last_mut().expect("a log")
     }
 
+    pub fn content(&self) -> &Content {
+        &self.life().content
+    }
+
+    /// Changes whenever the topic or the partition is replaced.
+    pub fn creation(&self) -> usize {
+        self.life().creation
+    }
+
     pub fn ended_logs(&self) -> usize {
         self.lives.len() - 1
     }
 
-    /// The highest end that any log has had.
+    /// The most messages that any log has had.
     pub fn longest_log(&self) -> usize {
-        self.lives.iter().map(|life| life.messages.len()).max().unwrap_or(0)
+        self.lives.iter().map(|life| life.content.entries.len()).max().unwrap_or(0)
     }
 
     /// The messages that a majority of the nodes has.
     pub fn held(&self) -> impl Iterator<Item = Serial> {
-        self.life().serials(self.life().log_start)
+        self.content().held().map(|entry| entry.serial)
     }
 
     pub fn is_copied(&self, serial: Serial) -> bool {
@@ -141,198 +168,251 @@ impl Oracle {
     }
 
     /// The offsets of the present log that can be copied, must be, and are not.
-    pub fn backlog(&self) -> impl Iterator<Item = usize> {
-        let life = self.life();
-        let offsets = life.log_start.max(life.copy_start)..life.messages.len();
-        offsets.filter(|offset| !self.is_copied(life.messages[*offset].0))
+    pub fn backlog(&self) -> impl Iterator<Item = u64> {
+        self.waiting().map(|entry| entry.offset)
     }
 
-    pub fn handle_append(&mut self, serial: Serial, now: u64) {
-        self.life_mut().messages.push((serial, now));
-    }
-
-    pub fn handle_new_log(&mut self, origin: Origin, now: u64) {
-        let mut life = Life::new(origin, now);
-        if let Origin::Refill { from } = origin {
-            // A complete refill equals the old log, so the copy may continue as it has begun.
-            life.copy_start = if from == 0 { self.life().copy_start } else { 0 };
-            self.life_mut().own_end.get_or_insert(from);
-            // A backlog that is reported as lost may return in the new log.
-            let has_backlog = self.backlog().next().is_some();
-            self.excuses.may_overcount |= has_backlog;
-            self.excuses.has_false_new_log = true;
-            self.forget_noticed_messages();
+    pub fn handle_append(&mut self, offset: u64, serial: Serial, now: u64) {
+        if serial < self.written {
+            self.handle_return(serial);
         }
-        self.lives.push(life);
+        self.written = self.written.max(serial + 1);
+        self.life_mut().content.entries.push(Entry { offset, serial, appended_at: now });
     }
 
-    /// Notes that a node has missed the latest purge, and keeps a log that ends at `end`.
-    pub fn handle_missed_purge(&mut self, end: usize) {
-        self.life_mut().kept_end = Some(end);
-    }
-
-    /// Notes that the operator has discarded the position. If it lay in the present log, the mirror
-    /// cannot count what has expired beyond it.
-    pub fn handle_reset(&mut self) {
-        self.excuses.may_undercount |= self.has_begun(self.life()) && self.life().log_start > 0;
-    }
-
-    /// Notes that the mirror has saved where its copy starts.
-    pub fn handle_saved_start(&mut self, starts_at_latest: bool) {
-        let life = self.life_mut();
-        life.has_saved_start = true;
-        life.copy_start = if starts_at_latest { life.messages.len() } else { life.log_start };
-    }
-
-    pub fn handle_retention(&mut self, log_start: usize) {
-        self.life_mut().log_start = log_start;
-        if !self.has_begun(self.life()) {
-            self.life_mut().copy_start = log_start.max(self.life().copy_start);
-            // A new log that is trimmed up to the position looks like the old one.
-            self.forget_noticed_messages();
+    /// Ends the present log, and begins one that has this `content`.
+    pub fn handle_new_log(&mut self, origin: Origin, content: Content, now: u64) {
+        let held = BTreeSet::from_iter(self.held());
+        for entry in content.held().filter(|entry| !held.contains(&entry.serial)) {
+            self.handle_return(entry.serial);
         }
+        self.repeats.has_false_new_log |= origin == Origin::Recovery;
+        let position = self.position(self.life());
+        self.life_mut().final_position = position;
+        let creation = self.creation() + usize::from(origin == Origin::Creation);
+        let trims = Vec::new();
+        self.lives.push(Life { creation, began_at: now, content, trims, final_position: 0 });
     }
 
-    /// Notes that the mirror has been able to ask a healthy upstream from `since` until `now`.
-    pub fn handle_watching(&mut self, since: u64, now: u64) {
-        let previous_end = self.lives.iter().rev().nth(1).map_or(0, |life| life.noticed_end);
+    /// A message that was gone is upstream again. Its loss may have been reported meanwhile.
+    fn handle_return(&mut self, serial: Serial) {
+        self.has_returned_messages = true;
+        self.other_losses += u64::from(!self.is_copied(serial));
+    }
+
+    /// Sets `owed_from` of the first log. The mirror lists the topic next.
+    pub fn handle_first_listing(&mut self, starts_at_latest: bool) {
+        let content = self.content();
+        let owed_from = if starts_at_latest { u64::MAX } else { content.log_start };
+        let earlier = content.entries.iter().filter(|entry| entry.offset < owed_from);
+        self.unwanted = earlier.map(|entry| entry.serial).collect();
+    }
+
+    pub fn handle_retention(&mut self, log_start: u64, now: u64) {
         let life = self.life_mut();
-        if since.max(life.began_at) + NOTICE <= now {
-            life.noticed_end = life.messages.partition_point(|(_, at)| at + NOTICE <= now);
-            life.is_evident |=
-                life.origin == Origin::Creation || life.messages.len() < previous_end;
-        }
-    }
-
-    /// Notes that status has counted the whole present log in its lag.
-    pub fn handle_shown_lag(&mut self) {
-        let life = self.life_mut();
-        life.noticed_end = life.messages.len();
-    }
-
-    /// Only a plain mirror saves its backlog, and only that of the log that it copies.
-    pub fn handle_kill(&mut self) {
-        let copying = self.lives.iter().rposition(|life| self.has_begun(life));
-        let saved = copying.filter(|_| self.engine == Engine::Plain).map_or(0, |index| index + 1);
-        self.lives[saved..].iter_mut().for_each(|life| life.noticed_end = 0);
-    }
-
-    pub fn forget_noticed_messages(&mut self) {
-        self.lives.iter_mut().for_each(|life| life.noticed_end = 0);
+        life.content.log_start = log_start;
+        life.trims.push((now, log_start));
     }
 
     /// Checks the next message of the destination.
     pub fn handle_copy(&mut self, serial: Serial) {
         let is_newest = self.copied.last() < Some(&serial);
         let is_first_copy = self.copied.insert(serial);
-        let Excuses { may_repeat, has_false_new_log, copies_any_log, .. } = self.excuses;
-        if may_repeat || (has_false_new_log && copies_any_log) {
+        let Repeats { may_repeat, has_false_new_log, copies_any_log, .. } = self.repeats;
+        let is_rewritten = self.repeats.rewritten.contains(&serial);
+        if may_repeat || is_rewritten || (has_false_new_log && copies_any_log) {
             return;
         }
         assert!(is_first_copy, "a message is copied twice: {}", self.describe(serial));
-        // A refill may have older messages than the copy began with.
-        if self.lives.iter().all(|life| life.own_end.is_none()) {
+        if !self.has_returned_messages {
             assert!(is_newest, "a message is copied out of order: {}", self.describe(serial));
-            let is_unwanted = self.unwanted().any(|it| it == serial);
             assert!(
-                !is_unwanted,
+                !self.unwanted.contains(&serial),
                 "a message before the start is copied: {}",
                 self.describe(serial)
             );
         }
     }
 
-    pub fn check_lag(&self, report: &Report) {
-        if let (Some(0), Some(as_of), Some(offset)) =
-            (report.lag, report.lag_as_of, self.backlog().next())
-            && !self.life().resembles_kept_log(as_of)
-        {
-            let (serial, appended_at) = self.life().messages[offset];
-            let message = self.describe(serial);
-            assert!(as_of <= appended_at, "a lag of 0 hides {message}: {:?}", report.condition);
+    /// Checks a daemon that has been able to ask a healthy upstream from `since` until `now`. The
+    /// equation would hold for a mirror that never looks, so this also requires the looks.
+    pub fn check_watching(
+        &self,
+        sightings: &Sightings,
+        ledger: &LossLedger,
+        report: Option<&Report>,
+        Range { start: since, end: now }: Range<u64>,
+    ) {
+        if now < since.max(self.life().began_at) + NOTICE {
+            return;
+        }
+        let seen = sightings.seen(self.ended_logs(), u64::MAX);
+        if let Some(entry) = self.waiting().find(|entry| entry.offset >= seen) {
+            let message = self.describe(entry.serial);
+            assert!(now < entry.appended_at + NOTICE, "nobody looks at {message}: {report:?}");
+        }
+        if let Some(lag) = report.and_then(|report| report.lag) {
+            let uncopied = self.uncopied(sightings, now - NOTICE).len() as u64;
+            let lost = total(ledger);
+            assert!(
+                uncopied <= lost + lag,
+                "{uncopied} are seen and not copied, but {lost} are lost and {lag} wait: {report:?}"
+            );
         }
     }
 
+    /// Checks a lag of 0, on which a cutover relies.
+    pub fn check_lag(&self, sightings: &Sightings, ledger: &LossLedger, report: &Report) {
+        let (Some(0), Some(as_of)) = (report.lag, report.lag_as_of) else { return };
+        if let Some(entry) = self.waiting().next() {
+            let message = self.describe(entry.serial);
+            assert!(as_of <= entry.appended_at, "a lag of 0 hides {message}: {report:?}");
+        }
+        // The report of an ended log may wait for the news of a rename, or for a majority.
+        if report.condition.status == Status::Running && as_of > self.life().began_at + NOTICE {
+            let uncopied = self.uncopied(sightings, as_of).len() as u64;
+            let lost = total(ledger);
+            assert!(uncopied <= lost, "a lag of 0 forgets {uncopied}, of which {lost} are lost");
+        }
+    }
+
+    /// Checks that no certain loss counts a message that was copied or that a majority still has.
     pub fn check_certain_losses(&self, ledger: &LossLedger) {
         let certain = ledger.losses.iter().filter(|loss| loss.kind != LossKind::Suspected);
         let reported: u64 = certain.map(|loss| loss.count).sum();
-        if reported == 0 || self.excuses.may_overcount {
-            return;
+        if reported > 0 && !self.repeats.may_overcount {
+            let most = self.most_lost();
+            assert!(reported <= most, "a false loss: {reported} of {most}: {:?}", ledger.losses);
         }
-        let lost = self.missing(self.lives.iter().flat_map(|life| life.serials(0)));
-        // A routed mirror counts a loss of unknown size as one message.
-        let may_be_unknown =
-            self.engine == Engine::Routed && (self.ended_logs() > 0 || self.life().log_start > 0);
-        let unknown = if may_be_unknown { ledger.last_number } else { 0 };
-        assert!(
-            reported <= lost + unknown,
-            "a false loss: {reported} are reported, {lost} are lost: {:?}",
-            ledger.losses
-        );
     }
 
-    /// Checks a source that has had the time to catch up, and has not stopped.
-    pub fn check_at_rest(&self, ledger: &LossLedger, report: Option<&Report>) {
+    /// Whether every message that was seen is copied, reported, or still upstream.
+    pub fn is_balanced(&self, sightings: &Sightings, ledger: &LossLedger) -> bool {
+        total(ledger) >= self.least_lost(sightings)
+    }
+
+    /// Checks the losses of a source that has had the time to judge. It may be paused or stopped.
+    pub fn check_balance(&self, sightings: &Sightings, ledger: &LossLedger) {
+        let reported = total(ledger);
+        let least = self.least_lost(sightings);
+        assert!(reported >= least, "a silent loss: {reported} of {least}: {:?}", ledger.losses);
+        if !self.repeats.may_overcount && !self.repeats.has_false_new_log {
+            // A suspected loss of unknown size counts as one message.
+            let most = self.most_lost() + ledger.last_number;
+            assert!(reported <= most, "a loss counts twice: {reported}: {:?}", ledger.losses);
+        }
+    }
+
+    /// Checks that nothing waits in a running source that has had the time to catch up.
+    pub fn check_caught_up(&self, report: Option<&Report>) {
         let backlog = Vec::from_iter(self.backlog());
         if let (Some(first), Some(last)) = (backlog.first(), backlog.last()) {
-            let state = report.map(|it| (it.lag, &it.condition));
             let log = self.ended_logs();
-            panic!("the copy lacks offsets {first} to {last} of log {log}: {state:?}");
+            panic!("the copy lacks offsets {first} to {last} of log {log}: {report:?}");
         }
-        let owed = self.missing((0..self.lives.len()).flat_map(|log| self.owed_messages(log)));
-        let reported: u64 = ledger.losses.iter().map(|loss| loss.count).sum();
-        assert!(
-            reported >= owed || self.excuses.may_undercount,
-            "a silent loss: {reported} of {owed} are reported"
-        );
+        let lag = report.and_then(|report| report.lag);
+        assert_eq!(lag, Some(0), "nothing waits: {report:?}");
     }
 
-    /// The messages of a log that the mirror must copy or report.
-    fn owed_messages(&self, log: usize) -> impl Iterator<Item = Serial> {
-        let life = &self.lives[log];
-        let noticed_end = if self.is_countable(log) { life.noticed_end } else { 0 };
-        let end = noticed_end.max(self.copied_end(life));
-        life.serials(life.copy_start).take(end.saturating_sub(life.copy_start))
+    fn is_outstanding(&self, serial: Serial) -> bool {
+        !self.is_copied(serial) && !self.unwanted.contains(&serial)
     }
 
-    /// Whether the mirror can count a log's messages. Of a log that it has not begun to copy it may
-    /// know only the lookups, in which a purge shows only if the next log is shorter.
-    fn is_countable(&self, log: usize) -> bool {
-        let life = &self.lives[log];
-        let mut later = self.lives[log + 1..].iter();
-        let next_seen = later.find(|later| later.is_evident || self.has_begun(later));
-        let has_evident_end = next_seen.is_some_and(|later| later.is_evident);
-        self.has_begun(life) || (life.is_evident && has_evident_end && life.own_end.is_none())
+    fn waiting(&self) -> impl Iterator<Item = &Entry> {
+        self.content().held().filter(|entry| self.is_outstanding(entry.serial))
     }
 
-    fn has_begun(&self, life: &Life) -> bool {
-        life.has_saved_start || self.copied_end(life) > 0
+    /// The offset after the last message of a log that is copied or unwanted.
+    fn position(&self, life: &Life) -> u64 {
+        let last = life.content.entries.iter().rfind(|entry| !self.is_outstanding(entry.serial));
+        last.map_or(0, |entry| entry.offset + 1)
     }
 
-    /// The offset after the last message that can only have been copied from this log.
-    fn copied_end(&self, life: &Life) -> usize {
-        let own = &life.messages[..life.own_end.unwrap_or(life.messages.len())];
-        own.iter().rposition(|(serial, _)| self.is_copied(*serial)).map_or(0, |offset| offset + 1)
+    /// `seen - owed_from - copied` of all logs, by the looks before `time`.
+    fn uncopied(&self, sightings: &Sightings, time: u64) -> BTreeSet<Serial> {
+        let mut owed: Vec<(usize, Range<u64>)> = Vec::new();
+        let is_known =
+            |log: &usize| !sightings.looks(*log).is_empty() || self.lives[*log].final_position > 0;
+        for log in (0..self.lives.len()).filter(is_known) {
+            let mut owed_from = 0;
+            if let Some((previous, offsets)) = owed.last_mut()
+                && let Some(position) = self.hidden_position(sightings, *previous, log)
+            {
+                // To any observer this is one log, whose offsets from the position on are new.
+                owed_from = position.max(offsets.start);
+                offsets.end = offsets.end.min(owed_from);
+            }
+            owed.pop_if(|(previous, _)| self.has_regrown_unseen(sightings, *previous, log));
+            owed.push((log, owed_from..sightings.seen(log, time)));
+        }
+        let mut uncopied = BTreeSet::new();
+        for (log, offsets) in owed {
+            let entries = self.lives[log].content.entries.iter();
+            let serials = entries.filter(|it| offsets.contains(&it.offset)).map(|it| it.serial);
+            uncopied.extend(serials.filter(|serial| self.is_outstanding(*serial)));
+        }
+        uncopied
     }
 
-    /// The messages before the saved start.
-    fn unwanted(&self) -> impl Iterator<Item = Serial> {
-        let first = &self.lives[0];
-        first.serials(0).take(if first.has_saved_start { first.copy_start } else { 0 })
+    /// The mirror's position in the `previous` log, if retention has hidden that `log` is another.
+    ///
+    /// That needs the same creation time, and a start that has reached the position before any poll
+    /// could compare a message. The log must also have regained the old length within the grace.
+    fn hidden_position(&self, sightings: &Sightings, previous: usize, log: usize) -> Option<u64> {
+        let old = &self.lives[previous];
+        let new = &self.lives[log];
+        let (covered_at, _) = new.trims.iter().find(|(_, start)| *start >= old.final_position)?;
+        let old_end = sightings.seen(previous, u64::MAX);
+        let regrowth = new.content.entries.iter().find(|entry| entry.offset + 1 >= old_end);
+        let reveals = |look: &Look| {
+            let stays_short = regrowth.is_none_or(|it| it.appended_at > look.at + self.grace);
+            let is_in_time = look.at + IDENTIFY_TIME <= *covered_at;
+            (look.end < old_end && stays_short) || (look.has_messages && is_in_time)
+        };
+        let is_hidden = old.creation == new.creation && !sightings.looks(log).iter().any(reveals);
+        is_hidden.then(|| self.position(old))
     }
 
-    /// How many of these messages are neither in the copy nor upstream.
-    fn missing(&self, serials: impl Iterator<Item = Serial>) -> u64 {
-        let mut missing: BTreeSet<Serial> = serials.filter(|it| !self.is_copied(*it)).collect();
-        self.held().for_each(|serial| _ = missing.remove(&serial));
-        missing.len() as u64
+    /// Whether no lookup can tell `log` from the `previous` one, of which nothing was copied. The
+    /// mirror keeps a witness only for the log that has its position.
+    fn has_regrown_unseen(&self, sightings: &Sightings, previous: usize, log: usize) -> bool {
+        let old = &self.lives[previous];
+        old.creation == self.lives[log].creation
+            && !old.content.entries.iter().any(|entry| self.is_copied(entry.serial))
+            && !sightings.is_shown_shorter(previous, log)
+    }
+
+    /// `seen - owed_from - copied - waiting`.
+    fn least_lost(&self, sightings: &Sightings) -> u64 {
+        self.count_gone(self.uncopied(sightings, u64::MAX))
+    }
+
+    /// The losses of an observer who has missed nothing. Once retention has removed the messages
+    /// around skipped offsets, no reply shows that those had no message.
+    fn most_lost(&self) -> u64 {
+        let contents = || self.lives.iter().map(|life| &life.content);
+        let serials = contents().flat_map(|it| &it.entries).map(|entry| entry.serial);
+        let uncopied = serials.filter(|serial| !self.is_copied(*serial)).collect();
+        let skipped: u64 = contents().filter(|it| it.log_start > 0).map(|it| it.skipped).sum();
+        self.count_gone(uncopied) + self.other_losses + skipped
+    }
+
+    /// How many of these messages upstream no longer has.
+    fn count_gone(&self, mut serials: BTreeSet<Serial>) -> u64 {
+        self.held().for_each(|serial| _ = serials.remove(&serial));
+        serials.len() as u64
     }
 
     fn describe(&self, serial: Serial) -> String {
         let mut places = self.lives.iter().enumerate().filter_map(|(log, life)| {
-            let offset = life.serials(0).position(|it| it == serial)?;
-            Some(format!("offset {offset} of log {log}"))
+            let entry = life.content.entries.iter().find(|entry| entry.serial == serial)?;
+            Some(format!("offset {} of log {log}", entry.offset))
         });
         places.next_back().expect("a message that was written")
     }
+}
+
+/// The number of messages that are reported as lost, certainly or not.
+fn total(ledger: &LossLedger) -> u64 {
+    ledger.losses.iter().map(|loss| loss.count).sum()
 }

@@ -4,6 +4,7 @@ use crate::sim::faults::GRACE;
 use crate::sim::histories::engine::Engine;
 use crate::sim::histories::oracle::NOTICE;
 use crate::sim::histories::trial::{Setup, StateBackup, Trial};
+use crate::sim::histories::upstream::UpstreamBackup;
 use crate::sim::scenario::{EAST, Policy};
 use crate::sim::seeds;
 
@@ -11,28 +12,51 @@ const ACTS: usize = 10;
 /// A pause of this many milliseconds lets the mirror learn of every message.
 const LONG_PAUSE: u64 = NOTICE / 1000 + 1000;
 
-/// A hazard that suspends a rule of the oracle. A seed has at most one, so that most have none.
+/// A hazard after which a mirror may repeat messages. A seed has at most one, and many have none.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disguise {
     AnotherCluster,
     OldState,
     Refill,
+    Rewrite,
+    Crash,
+    Restore,
+}
+
+/// The hazards from which a seed draws.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hazards {
+    /// Those with which the pinned seeds were found. Any further draw would change their stories.
+    Basic,
+    All,
 }
 
 struct Play {
+    hazards: Hazards,
     trial: Trial,
     rng: fastrand::Rng,
     disguise: Option<Disguise>,
     backup: Option<StateBackup>,
+    upstream_backup: Option<UpstreamBackup>,
 }
 
 /// Runs one seed for one engine, and panics if a rule is broken. A planted bug applies if it is
 /// enabled on the calling thread.
 pub fn run_seed(engine: Engine, seed: u64) {
-    let mut play = Play::new(engine, seed);
+    let play = || run(Play::new(engine, seed, Hazards::All));
+    seeds::run_allowing_open(&format!("{engine:?}"), seed, play);
+}
+
+fn run_pinned_seed(engine: Engine, seed: u64) {
+    let play = || run(Play::new(engine, seed, Hazards::Basic));
+    seeds::run_allowing_open(&format!("{engine:?}, pinned"), seed, play);
+}
+
+fn run(mut play: Play) {
     play.open();
     for _ in 0..ACTS {
         play.act();
+        play.interrupt();
         play.pause();
     }
     play.trial.finish();
@@ -62,13 +86,23 @@ fn draw_setup(engine: Engine, seed: u64, rng: &mut fastrand::Rng) -> Setup {
 }
 
 impl Play {
-    fn new(engine: Engine, seed: u64) -> Play {
+    fn new(engine: Engine, seed: u64, hazards: Hazards) -> Play {
         let mut rng = fastrand::Rng::with_seed(!seed);
         let mut trial = Trial::new(draw_setup(engine, seed, &mut rng));
         trial.producer.filler_len = [10, 1500][rng.usize(0..2)];
-        let disguises = [Disguise::AnotherCluster, Disguise::OldState, Disguise::Refill];
-        let disguise = disguises.get(rng.usize(0..2 * disguises.len())).copied();
-        Play { trial, rng, disguise, backup: None }
+        let disguises = [
+            Disguise::AnotherCluster,
+            Disguise::OldState,
+            Disguise::Refill,
+            Disguise::Rewrite,
+            Disguise::Crash,
+            Disguise::Restore,
+        ];
+        let disguises = &disguises[..if hazards == Hazards::All { 6 } else { 3 }];
+        let disguise = disguises.get(rng.usize(0..disguises.len() + 3)).copied();
+        trial.producer.repeats_ids =
+            hazards == Hazards::All && (rng.bool() || disguise == Some(Disguise::Rewrite));
+        Play { hazards, trial, rng, disguise, backup: None, upstream_backup: None }
     }
 
     /// Starts the mirror at a log that may be empty or trimmed, and may end that log at once.
@@ -81,9 +115,8 @@ impl Play {
         }
         self.trial.run_for([0, 3000][self.rng.usize(0..2)]);
         if self.rng.u8(0..8) == 0 && !self.trial.setup.starts_at_latest {
-            self.trial.stop_destination();
-            self.trial.start();
-            return self.trial.run_for(GRACE);
+            self.trial.begin_without_destination();
+            return self.trial.run_for(GRACE - 1000);
         }
         self.trial.begin();
         if self.rng.u8(0..4) == 0 {
@@ -105,10 +138,33 @@ impl Play {
         self.trial.run_for(millis);
     }
 
+    /// An operator may step in shortly after any act, while the mirror is still judging it.
+    fn interrupt(&mut self) {
+        if self.hazards == Hazards::Basic || self.rng.u8(0..3) > 0 {
+            return;
+        }
+        let longest = [4, 200, GRACE][self.rng.usize(0..3)];
+        self.trial.run_for(self.rng.u64(0..longest));
+        match self.rng.u8(0..6) {
+            0 => {
+                self.trial.stop();
+                self.trial.start();
+            }
+            1 => {
+                self.trial.kill();
+                self.trial.start();
+            }
+            2 => self.trial.set_paused(true),
+            3 => self.trial.cut_over(),
+            _ => self.trial.set_paused(false),
+        }
+    }
+
     fn act(&mut self) {
         let trial = &mut self.trial;
         let has_nodes_and_purges = trial.setup.is_cluster && trial.can_purge();
-        match self.rng.u8(0..28) {
+        let acts = if self.hazards == Hazards::All { 31 } else { 28 };
+        match self.rng.u8(0..acts) {
             0..=2 => self.replace_log(),
             3 => self.recreate_while_busy(),
             4 => {
@@ -121,6 +177,7 @@ impl Play {
             9..=11 => {
                 trial.start();
                 trial.start_destination();
+                trial.set_paused(false);
             }
             12 => {
                 trial.tell("the connections to upstream break");
@@ -133,6 +190,12 @@ impl Play {
             16 if trial.setup.is_cluster => trial.repair_nodes(),
             17 => trial.finish(),
             18..=21 if self.disguise.is_some() => self.disguise_log(),
+            28 => {
+                trial.replace_partitions();
+                self.fill();
+            }
+            29 => self.replace_log_unobserved(),
+            30 => trial.stop(),
             _ => self.write_some(),
         }
     }
@@ -156,6 +219,23 @@ impl Play {
         self.fill();
     }
 
+    /// Retention may remove the first messages of the new log before the mirror sees it.
+    fn replace_log_unobserved(&mut self) {
+        let is_purged = self.rng.bool() && self.trial.can_purge();
+        let count = self.trial.oracle.longest_log() + 10;
+        let start = self.rng.u64(0..=count as u64);
+        self.trial.during_outage(self.rng.u64(0..LONG_PAUSE), |trial| {
+            trial.write(5);
+            if is_purged {
+                trial.purge();
+            } else {
+                trial.recreate();
+            }
+            trial.write(count);
+            trial.trim(start);
+        });
+    }
+
     /// The next request of a busy mirror is more likely a poll than a lookup.
     fn recreate_while_busy(&mut self) {
         for _ in 0..self.rng.u8(0..20) {
@@ -177,9 +257,7 @@ impl Play {
 
     fn purge_behind_a_node(&mut self) {
         self.trial.cut_off(self.rng.usize(0..3));
-        let kept_end = self.trial.log().next() as usize;
         self.replace_log();
-        self.trial.oracle.handle_missed_purge(kept_end);
         self.pause();
         if self.rng.bool() {
             self.trial.hide_majority(self.rng.u64(0..3 * GRACE));
@@ -204,7 +282,7 @@ impl Play {
         match self.disguise {
             // The policy `"restart"` copies whatever it finds, and so does a mirror that an
             // operator has just reset.
-            Some(Disguise::AnotherCluster) if !trial.oracle.excuses.copies_any_log => {
+            Some(Disguise::AnotherCluster) if !trial.oracle.repeats.copies_any_log => {
                 let count = [0, 3, longest + 2][self.rng.usize(0..3)];
                 trial.lead_to_another_cluster(count, self.rng.u64(500..3 * GRACE));
             }
@@ -215,6 +293,16 @@ impl Play {
             Some(Disguise::Refill) if trial.can_purge() => {
                 trial.refill(self.rng.usize(0..=longest))
             }
+            Some(Disguise::Rewrite) if trial.can_purge() => {
+                trial.rewrite(self.rng.usize(0..=longest))
+            }
+            Some(Disguise::Crash) if !trial.setup.is_cluster => {
+                trial.crash_upstream(self.rng.u64(0..40))
+            }
+            Some(Disguise::Restore) => match self.upstream_backup.take() {
+                Some(it) if it.creation == trial.oracle.creation() => trial.restore_upstream(it),
+                _ => self.upstream_backup = Some(trial.back_up_upstream()),
+            },
             _ => self.write_some(),
         }
     }
@@ -232,50 +320,50 @@ fn a_routed_mirror_copies_or_reports_every_message() {
 
 #[test]
 fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
-    [1031, 1064, 1254].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+    [1031, 1064, 1254].into_iter().for_each(|seed| run_pinned_seed(Engine::Routed, seed));
 }
 
 #[test]
 fn a_reset_does_not_return_to_the_topic_of_a_node_that_lags() {
-    run_seed(Engine::Routed, 908);
+    run_pinned_seed(Engine::Routed, 908);
 }
 
 #[test]
 fn a_copy_of_an_emptied_log_reports_what_expires_before_its_first_message() {
-    run_seed(Engine::Routed, 1248);
+    run_pinned_seed(Engine::Routed, 1248);
 }
 
 #[test]
 fn a_new_log_with_one_message_has_no_lag_of_0() {
-    run_seed(Engine::Routed, 1702);
+    run_pinned_seed(Engine::Routed, 1702);
 }
 
 #[test]
 fn a_new_connection_does_not_bring_an_ended_log_back() {
-    run_seed(Engine::Routed, 1798);
+    run_pinned_seed(Engine::Routed, 1798);
 }
 
 #[test]
 fn the_end_of_the_next_log_is_no_backlog_of_the_ended_one() {
-    run_seed(Engine::Routed, 985);
+    run_pinned_seed(Engine::Routed, 985);
 }
 
 #[test]
 fn a_leader_that_has_missed_a_purge_does_not_date_a_lag_of_0() {
-    run_seed(Engine::Plain, 415);
+    run_pinned_seed(Engine::Plain, 415);
 }
 
 #[test]
 fn a_log_between_two_purges_is_reported_although_nothing_was_copied() {
-    run_seed(Engine::Plain, 665);
+    run_pinned_seed(Engine::Plain, 665);
 }
 
 #[test]
 fn a_visit_to_another_cluster_before_the_first_copy_is_no_certain_loss() {
-    [556, 589].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [556, 589].into_iter().for_each(|seed| run_pinned_seed(Engine::Plain, seed));
 }
 
 #[test]
 fn the_replies_of_two_nodes_do_not_add_up_to_a_hole() {
-    run_seed(Engine::Routed, 1940);
+    run_pinned_seed(Engine::Routed, 1940);
 }

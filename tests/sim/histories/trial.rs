@@ -14,14 +14,17 @@ use crate::sim::faults::GRACE;
 use crate::sim::histories::engine::{Engine, Report, reset_as_advised};
 use crate::sim::histories::nodes::HeadlessNode;
 use crate::sim::histories::oracle::Oracle;
-use crate::sim::histories::upstream::{Producer, serial_of};
+use crate::sim::histories::upstream::{Producer, TOPIC, serial_of};
 use crate::sim::run::Sim;
 use crate::sim::scenario::{EAST, Layout, Policy, Scenario, WEST};
+use crate::sim::sightings::{SAVE_TIME, Sightings};
 
 /// The longest time between two checks, in milliseconds.
 const CHECK_INTERVAL: u64 = 200;
 /// The time in which a mirror must catch up or stop, apart from `reset_grace`, in milliseconds.
 const PATIENCE: u64 = 90_000;
+/// How long an operator waits for an orderly stop, in milliseconds.
+const DRAIN_TIME: u64 = 3000;
 /// A report is followed by the save of its position within this many microseconds.
 const SAVE_DELAY: u64 = 1_000_000;
 
@@ -78,6 +81,8 @@ pub struct StateBackup {
     controls: BTreeMap<SourceKey, ControlState>,
     /// [`Trial::trims`] at that time.
     trims: u32,
+    /// That time, in microseconds.
+    taken_at: u64,
 }
 
 pub struct Trial {
@@ -107,9 +112,10 @@ impl Trial {
         sim.world.story.tell(|| format!("{setup:?}"));
         // The oracle of this module replaces the one that knows only a partition's first log.
         sim.lines.iter_mut().for_each(|line| line.upstream_changed());
+        sim.world.sightings = Sightings::of(TOPIC);
         let now = sim.world.agenda.wall();
-        let mut oracle = Oracle::new(setup.engine, now);
-        oracle.excuses.copies_any_log = setup.policy == Policy::GoOn;
+        let mut oracle = Oracle::new(setup.reset_grace * 1000, now);
+        oracle.repeats.copies_any_log = setup.policy == Policy::GoOn;
         Trial {
             setup,
             sim,
@@ -159,7 +165,7 @@ impl Trial {
 
     /// Starts the daemon for the first time, and returns as soon as it has saved its start.
     pub fn begin(&mut self) {
-        self.oracle.handle_saved_start(self.setup.starts_at_latest);
+        self.oracle.handle_first_listing(self.setup.starts_at_latest);
         self.start();
         let has_begun = |trial: &Trial| {
             trial
@@ -173,7 +179,7 @@ impl Trial {
     /// Starts the daemon for the first time, and gives it a second to save its start. It cannot
     /// begin to copy.
     pub fn begin_without_destination(&mut self) {
-        self.oracle.handle_saved_start(self.setup.starts_at_latest);
+        self.oracle.handle_first_listing(self.setup.starts_at_latest);
         self.stop_destination();
         self.start();
         self.run_for(1000);
@@ -193,17 +199,64 @@ impl Trial {
         }
         let now = self.sim.world.agenda.wall();
         let mut losses = self.sim.world.losses.losses.iter();
-        self.oracle.excuses.may_overcount |= losses.any(|loss| loss.last_at + SAVE_DELAY > now);
-        self.excuse_unsaved_sends();
-        self.oracle.handle_kill();
+        self.oracle.repeats.may_overcount |= losses.any(|loss| loss.last_at + SAVE_DELAY > now);
+        self.allow_unsaved_sends();
+        self.sim.world.sightings.forget_since(now - SAVE_TIME);
         self.sim.kill();
     }
 
+    /// Stops the daemon in order, so that it must save all that it has seen. It is killed if that
+    /// takes too long.
+    pub fn stop(&mut self) {
+        self.allow_unsaved_sends();
+        let Some(daemon) = &mut self.sim.daemon else { return };
+        let asked_at = self.sim.world.agenda.wall();
+        daemon.drain(&mut self.sim.world);
+        self.tell("the daemon is asked to stop");
+        for _ in 0..DRAIN_TIME / 10 {
+            if self.sim.daemon.as_ref().is_some_and(|daemon| daemon.control.is_drained()) {
+                self.sim.world.sightings.forget_since(asked_at);
+                return self.sim.kill();
+            }
+            self.sim.run_for(10);
+        }
+        self.sim.world.sightings.forget_since(asked_at - SAVE_TIME);
+        self.kill();
+    }
+
+    pub fn set_paused(&mut self, is_paused: bool) {
+        let source: SourceKey = "mirror".into();
+        if self.sim.world.paused.contains(&source) != is_paused {
+            self.tell(if is_paused { "the source is paused" } else { "the source is resumed" });
+            self.sim.pause(&source, is_paused);
+        }
+    }
+
+    /// Does what a cutover does: it waits while a ledger owes messages, and then pauses the source.
+    /// The caller may undo that with [`Trial::set_paused`].
+    pub fn cut_over(&mut self) {
+        self.tell("the operator cuts over");
+        self.start();
+        self.start_destination();
+        self.set_paused(false);
+        self.await_balance();
+        self.set_paused(true);
+    }
+
+    /// Gives the daemon the time to judge what it has seen, and checks its losses.
+    pub fn await_balance(&mut self) {
+        let is_balanced = |trial: &Trial| {
+            trial.oracle.is_balanced(&trial.sim.world.sightings, &trial.sim.world.losses)
+        };
+        self.run_until(PATIENCE + self.setup.reset_grace, is_balanced);
+        self.oracle.check_balance(&self.sim.world.sightings, &self.sim.world.losses);
+    }
+
     /// A routed mirror sends again what it has not seen acked, and forgets what it has not saved.
-    fn excuse_unsaved_sends(&mut self) {
+    fn allow_unsaved_sends(&mut self) {
         if self.setup.engine == Engine::Routed && self.report().is_some_and(|it| !it.is_saved) {
-            self.oracle.excuses.may_repeat = true;
-            self.oracle.excuses.may_overcount = true;
+            self.oracle.repeats.may_repeat = true;
+            self.oracle.repeats.may_overcount = true;
         }
     }
 
@@ -213,7 +266,7 @@ impl Trial {
 
     pub fn stop_destination(&mut self) {
         self.tell("the destination is away");
-        self.excuse_unsaved_sends();
+        self.allow_unsaved_sends();
         self.sim.away(WEST);
     }
 
@@ -231,6 +284,7 @@ impl Trial {
             files: world.disk.back_up(),
             controls: world.controls.clone(),
             trims: self.trims,
+            taken_at: world.agenda.wall(),
         }
     }
 
@@ -241,15 +295,15 @@ impl Trial {
         self.sim.world.disk.restore_backup(backup.files);
         self.sim.world.controls = backup.controls;
         self.disguises += 1;
-        self.oracle.forget_noticed_messages();
+        // What only the discarded state had seen lies between two looks of the restored one.
+        self.sim.world.sightings.forget_since(backup.taken_at - SAVE_TIME);
         // A plain mirror recognizes its later copies, unless retention has left nothing to compare.
         let is_blind = self.setup.engine == Engine::Routed || self.trims > backup.trims;
         let has_reported = !self.sim.world.losses.losses.is_empty();
-        let excuses = &mut self.oracle.excuses;
-        excuses.has_false_new_log = true;
-        excuses.may_repeat |= is_blind;
-        excuses.may_undercount = true;
-        excuses.may_overcount |= is_blind || has_reported;
+        let repeats = &mut self.oracle.repeats;
+        repeats.has_false_new_log = true;
+        repeats.may_repeat |= is_blind;
+        repeats.may_overcount |= is_blind || has_reported;
         for line in &mut self.sim.lines {
             line.excuses.insert(reason::NONEMPTY_DESTINATION.code);
         }
@@ -261,7 +315,7 @@ impl Trial {
         let report = self.report().expect("a stopped source");
         self.tell("the operator follows the advice");
         self.commands += 1;
-        self.oracle.excuses.copies_any_log = true;
+        self.oracle.repeats.copies_any_log = true;
         self.kill();
         match self.setup.engine {
             Engine::Plain => {
@@ -270,7 +324,6 @@ impl Trial {
             }
             Engine::Routed => {
                 reset_as_advised(&mut self.sim.world.disk, &advice_of(&report.condition));
-                self.oracle.handle_reset();
                 self.sim.start();
             }
         }
@@ -311,17 +364,23 @@ impl Trial {
         let is_stopped = report.as_ref().is_some_and(Report::is_stopped);
         if let Some(report) = &report {
             self.tell_status(report);
-            self.oracle.check_lag(report);
-            let has_cause = self.oracle.ended_logs() + self.disguises > 0;
+            self.oracle.check_lag(&self.sim.world.sightings, &self.sim.world.losses, report);
+            let has_cause =
+                self.oracle.ended_logs() + self.disguises > 0 || self.oracle.other_losses > 0;
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);
         }
-        let is_healthy = self.sim.world.clusters[EAST].failed_nodes().is_empty();
-        // A routed mirror forgets what it has read whenever it gives up a batch.
-        let can_count = self.setup.engine == Engine::Plain || self.is_destination_up();
-        if !self.setup.engine.asks_upstream(&self.sim) || !can_count || is_stopped || !is_healthy {
+        // A routed mirror makes no requests unless it can deliver.
+        let is_held_up =
+            is_stopped || !self.sim.world.paused.is_empty() || !self.is_destination_up();
+        let is_blind = self.setup.engine == Engine::Routed && is_held_up;
+        let east = &self.sim.world.clusters[EAST];
+        let is_healthy = east.failed_nodes().is_empty() && east.nodes.iter().all(|node| node.up);
+        if self.sim.daemon.is_none() || !is_healthy || is_blind {
             self.interrupt_watching();
         }
-        self.oracle.handle_watching(self.watching_since, self.sim.world.agenda.wall());
+        let world = &self.sim.world;
+        let watching = self.watching_since..world.agenda.wall();
+        self.oracle.check_watching(&world.sightings, &world.losses, report.as_ref(), watching);
     }
 
     /// The simulator's own story has the status of plain mirrors only.
@@ -332,19 +391,25 @@ impl Trial {
         }
     }
 
-    /// Ends the outages, and lets the mirror catch up with a few more messages. Unless the source
-    /// stops, every rule of the oracle must then hold. Failed nodes stay as they are.
+    /// Ends the outages, and lets the mirror catch up with a few more messages. The equation must
+    /// then hold, and nothing may wait unless the source has stopped. Failed nodes stay failed.
     pub fn settle(&mut self) {
         self.start_destination();
         self.start();
+        self.set_paused(false);
         self.write(3);
         let is_done = |trial: &Trial| trial.oracle.backlog().next().is_none() || trial.is_stopped();
         self.run_until(PATIENCE + self.setup.reset_grace, is_done);
         self.run_for(2 * GRACE);
         // A saved stop is shown at once, but the policy may end it.
         self.run_until(PATIENCE + self.setup.reset_grace, is_done);
+        self.await_balance();
+        let is_at_rest = |trial: &Trial| {
+            trial.report().is_some_and(|report| report.lag == Some(0) || report.is_stopped())
+        };
+        self.run_until(PATIENCE + self.setup.reset_grace, is_at_rest);
         if !self.is_stopped() {
-            self.oracle.check_at_rest(&self.sim.world.losses, self.report().as_ref());
+            self.oracle.check_caught_up(self.report().as_ref());
         }
     }
 

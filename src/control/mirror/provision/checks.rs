@@ -197,7 +197,10 @@ impl Checks {
                 None if self.unused.remove(&topic.name) => {
                     CheckOutcome::Ask(ProvisionStep::FindUpstream)
                 }
-                None => poll_start(now, topic, records, next_round),
+                None => match topic.uncopied.poll_head() {
+                    Some(partition) => CheckOutcome::Ask(ProvisionStep::PollHead { partition }),
+                    None => poll_start(now, topic, records, next_round),
+                },
             },
         }
     }
@@ -344,6 +347,7 @@ impl Checks {
                 }
             }
             // The feed reports a partition that cannot be polled.
+            (ProvisionStep::PollHead { .. }, _) => None,
             (ProvisionStep::DateStart { partition, .. }, answer) => {
                 let time = match answer {
                     Ok(Reply::Polled(polled)) => polled.first_appended_at(),

@@ -10,10 +10,12 @@ use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::uncopied::{EndedBacklog, UncopiedLogs};
 use super::{Provisioner, Side};
 use crate::config::TopicPlan;
-use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::{Polled, TopicInfo, Verify};
 use crate::ingest::iggy::ledger::{Ledger, LossCause};
 use crate::ingest::iggy::log_identity::Observer;
+use crate::shard::mirror::history::shown_log;
 use crate::statefile::FeedState;
+use crate::statefile::witness::Witness;
 use crate::status::losses::Loss;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -50,6 +52,13 @@ impl Endings {
         }
     }
 
+    /// Lets a sweep poll the head that the topic's lookup has asked for.
+    pub fn continue_sweep(&mut self, topic: &ProvisionedTopic) {
+        if matches!(topic.step, ProvisionStep::PollHead { .. }) && topic.uncopied.is_held_up {
+            self.sweep.push(topic.name.clone());
+        }
+    }
+
     /// When a loss stops waiting for the reports of feeds.
     pub fn next_due(&self, now: Millis) -> Millis {
         let times = self.pending.iter().map(|loss| loss.found_at.mono + REPORT_DELAY);
@@ -58,12 +67,14 @@ impl Endings {
 
     /// Records that the feed of a partition has reported its first position. The feed reports the
     /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
-    /// of more messages than the feed has `seen`, because the feed began after that purge.
-    pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
-        for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
+    /// of more messages than the feed has `seen`, because the feed began after that purge, nor if it
+    /// began in another topic.
+    pub fn handle_position(&mut self, topic: &ProvisionedTopic, partition: u32, seen: u64) {
+        for loss in self.pending.iter_mut().filter(|loss| loss.name == topic.name) {
+            let is_unread = topic.bearers.began_elsewhere(loss.backlog.first.topic, partition);
             let is_purged = loss.backlog.first.cause.is_purge();
             let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
-            if loss.unreported.remove(&partition) && !(is_purged && is_unseen) {
+            if loss.unreported.remove(&partition) && !(is_purged && is_unseen) && !is_unread {
                 loss.backlog.counts.remove(&partition);
             }
         }
@@ -74,7 +85,9 @@ impl Provisioner {
     /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
     /// be older than an earlier one, which would look like a purge.
     pub(super) fn count_lookup(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        let is_held_up = self.is_held_up();
         let Some(topic) = self.topics.get_mut(name) else { return };
+        topic.uncopied.is_held_up = is_held_up;
         // Discovery decides when its topics count as deleted.
         if self.deleted.contains(name) || (info.is_none() && topic.is_discovered) {
             return;
@@ -103,6 +116,24 @@ impl Provisioner {
         }
     }
 
+    /// Takes the reply to the poll of a partition's first message.
+    pub(super) fn count_head(&mut self, now: Now, name: &TopicPlan, id: u32, polled: &Polled) {
+        let ledger = self.topics.get_mut(name).and_then(|it| it.uncopied.ledgers.get_mut(&id));
+        let Some(ledger) = ledger else { return };
+        let shown = shown_log(0, 0, polled, &polled.scan(Verify::FramingOnly).unwrap_or_default());
+        let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
+        ledger.observe_head(shown, Witness::default(), &by, now.mono);
+        if let Some(head) = ledger.later_head() {
+            self.rounds.records.save_head(name, id, head);
+        }
+        self.collect_endings(now, name, true);
+    }
+
+    /// Whether a pause or the destination keeps all copies from beginning.
+    fn is_held_up(&self) -> bool {
+        self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some()
+    }
+
     /// Closes the logs of a topic that discovery counts as deleted.
     pub(super) fn close_deleted_logs(&mut self, now: Now, name: &TopicPlan) {
         let Some(topic) = self.topics.get_mut(name) else { return };
@@ -124,7 +155,11 @@ impl Provisioner {
             let cause = backlog.first.cause;
             // Only a purge can have put a feed into another log without its noticing.
             if has_own_feeds && !cause.is_purge() {
-                backlog.counts.retain(|partition, _| !topic.positioned.contains(partition));
+                let is_begun = |id: u32| {
+                    topic.positioned.contains(&id)
+                        && !topic.bearers.began_elsewhere(backlog.first.topic, id)
+                };
+                backlog.counts.retain(|partition, _| !is_begun(*partition));
             }
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
             let is_replaced = matches!(cause, LossCause::Replaced | LossCause::Displaced);
@@ -202,9 +237,7 @@ impl Provisioner {
 
     /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.
     pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
-        let is_held_up =
-            self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
-        if !is_held_up || self.is_cut_over || self.in_flight.is_full() {
+        if !self.is_held_up() || self.is_cut_over || self.in_flight.is_full() {
             return Err(Millis::NEVER);
         }
         let retry_at = self.rounds.link(Side::Upstream).retry_at;
@@ -219,9 +252,9 @@ impl Provisioner {
         }
         while let Some(name) = self.endings.sweep.pop() {
             if self.topics.get(&name).is_some_and(|topic| self.needs_sweep(now, topic)) {
-                self.topics
-                    .entry(name.clone())
-                    .and_modify(|it| it.step = ProvisionStep::FindUpstream);
+                let topic = self.topics.get_mut(&name);
+                let topic = topic.filter(|it| !matches!(it.step, ProvisionStep::PollHead { .. }));
+                topic.into_iter().for_each(|it| it.step = ProvisionStep::FindUpstream);
                 return Ok(name);
             }
         }

@@ -211,12 +211,14 @@ impl Provisioner {
         // The counter includes the messages of a log that the feed has seen purged.
         let seen = feed.upstream_end.max(feed.counters.messages);
         if has_position && topic.positioned.insert(feed.partition) {
-            self.endings.handle_position(&topic.name, feed.partition, seen);
+            self.endings.handle_position(topic, feed.partition, seen);
         }
         if self.deleted.has_dormant_feeds(&topic.name) {
             return;
         }
-        if topic.uncopied.exceeds(feed.partition, seen) {
+        let created_at = topic.uncopied.topic_created_at;
+        let is_replaced = topic.bearers.began_elsewhere(created_at, feed.partition);
+        if topic.uncopied.exceeds(feed.partition, if is_replaced { 0 } else { seen }) {
             // The log may have been purged. A lookup must show that before the log has grown again.
             if has_position {
                 topic.request_own_lookup(now.mono);

@@ -190,7 +190,7 @@ impl Provisioner {
             topic.is_discovered = discovered;
             if let Some(start) = records.start_of(&topic.name) {
                 topic.recall(start);
-                topic.uncopied = UncopiedLogs::restored(records.state(), &topic.name, start);
+                topic.uncopied = UncopiedLogs::restored(&records, &topic.name, start);
                 topic.bearers.insert(topic.uncopied.topic_created_at);
             }
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
@@ -783,6 +783,11 @@ impl Provisioner {
                 return;
             }
         }
+        if let (ProvisionStep::PollHead { partition }, Ok(Reply::Polled(polled))) =
+            (topic.step, &answer)
+        {
+            self.count_head(now, key, partition, polled);
+        }
         if let Some(info) = lookup.filter(|_| is_upstream) {
             self.compare_lookup(now, key, info);
             self.count_lookup(now, key, info);
@@ -801,6 +806,7 @@ impl Provisioner {
                 self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
             self.rounds.records.save_backlogs(topic, is_held_up);
         }
+        self.endings.continue_sweep(topic);
         if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
             // The loss in a failover counts from this lookup.
             topic.due = topic.due.min(now.mono + self.plan.discovery_interval);

@@ -319,12 +319,30 @@ impl ControlRecords {
         topic: &ProvisionedTopic,
         now: UnixMicros,
     ) -> Option<(u32, u64)> {
-        let skips = self.initial == InitialOffset::Latest || self.start_time.is_some();
+        let skips = self.skips_messages();
         let start = self.start_of(&topic.name).filter(|it| skips && !it.is_imported())?;
         let is_undated = |id| !start.append_times.contains_key(id) && !topic.added.contains(id);
         let (id, offset) =
             start.offsets.iter().find(|(id, offset)| **offset > 0 && is_undated(id))?;
         (now.0 < estimated_append_time(start)).then_some((*id, offset - 1))
+    }
+
+    /// Whether a copy begins after the messages that its log has already.
+    pub(super) fn skips_messages(&self) -> bool {
+        self.initial == InitialOffset::Latest || self.start_time.is_some()
+    }
+
+    /// Saves the head of a log as the append time of its start, if the copy will begin there. No
+    /// message before the start is newer, so that time also dates the start.
+    pub(super) fn save_head(&mut self, name: &TopicPlan, partition: u32, head: AppendTime) {
+        let skips = self.skips_messages();
+        let Some(start) = self.state.starts.get_mut(&pair(name)).filter(|_| !skips) else { return };
+        if start.offsets.get(&partition) == Some(&head.offset) {
+            self.is_outdated |=
+                start.append_times.insert(partition, head.micros) != Some(head.micros);
+        } else if start.offsets.get(&partition) > Some(&head.offset) {
+            self.is_outdated |= start.append_times.remove(&partition).is_some();
+        }
     }
 
     /// Records the append time of that message, or `None` if it could not be read.

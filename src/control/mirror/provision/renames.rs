@@ -57,6 +57,12 @@ impl NameBearers {
         }
     }
 
+    /// Whether a partition has had a position in a newer topic only, and none in this one.
+    pub fn began_elsewhere(&self, created_at: u64, partition: u32) -> bool {
+        let begun = self.0.iter().filter(|it| it.positions.contains_key(&partition));
+        begun.map(|it| it.created_at).min() > Some(created_at)
+    }
+
     pub fn set_end(&mut self, created_at: u64, partition: u32, end: u64) {
         if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
             bearer.ends.insert(partition, end);

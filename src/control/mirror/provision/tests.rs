@@ -218,6 +218,7 @@ fn is_check(request: &Request) -> bool {
             | Request::DeleteGroup { .. }
             | Request::UpdateTopic { .. }
             | Request::FirstSince { .. }
+            | Request::Poll { .. }
     )
 }
 

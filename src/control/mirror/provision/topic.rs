@@ -121,6 +121,7 @@ pub(super) enum ProvisionStep {
     LoopGuard(LoopGuardStep),
     FindStart(StartQuery),
     DateStart { partition: u32, offset: u64 },
+    PollHead { partition: u32 },
     UpdateOption,
     Ended,
 }
@@ -132,7 +133,9 @@ impl ProvisionStep {
             | ProvisionStep::CreateUpstreamStream
             | ProvisionStep::CreateUpstreamTopic => Side::Upstream,
             ProvisionStep::LoopGuard(step) => step.side(),
-            ProvisionStep::FindStart(_) | ProvisionStep::DateStart { .. } => Side::Upstream,
+            ProvisionStep::FindStart(_)
+            | ProvisionStep::DateStart { .. }
+            | ProvisionStep::PollHead { .. } => Side::Upstream,
             _ => Side::Downstream,
         }
     }
@@ -152,6 +155,7 @@ impl ProvisionStep {
             ProvisionStep::LoopGuard(_)
                 | ProvisionStep::FindStart(_)
                 | ProvisionStep::DateStart { .. }
+                | ProvisionStep::PollHead { .. }
                 | ProvisionStep::UpdateOption
         )
     }
@@ -249,6 +253,9 @@ impl ProvisionedTopic {
             ProvisionStep::DateStart { partition, offset } => {
                 Request::Poll { stream, topic, partition, from: PollFrom::Offset(offset), count: 1 }
             }
+            ProvisionStep::PollHead { partition } => {
+                Request::Poll { stream, topic, partition, from: PollFrom::First, count: 1 }
+            }
             ProvisionStep::UpdateOption => {
                 Request::UpdateTopic { stream, topic, options: self.checks.options.update() }
             }
@@ -298,6 +305,9 @@ impl ProvisionedTopic {
             ProvisionStep::FindStart(StartQuery { partition, .. })
             | ProvisionStep::DateStart { partition, .. } => {
                 format!("finding initial_offset in {upstream} partition {partition}")
+            }
+            ProvisionStep::PollHead { partition } => {
+                format!("reading the first message of {upstream} partition {partition}")
             }
             ProvisionStep::UpdateOption => format!("updating destination topic {downstream}"),
         };

@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use twox_hash::XxHash3_64;
 
+use super::records::ControlRecords;
 use crate::config::TopicPlan;
-use crate::ingest::iggy::ledger::{Ledger, LogLoss, LossCause};
-use crate::statefile::control::{ControlState, TopicStart};
+use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause};
+use crate::statefile::control::TopicStart;
+use crate::statefile::witness::AppendTime;
 use crate::status::losses::Loss;
 use crate::time::UnixMicros;
 
@@ -23,6 +25,8 @@ pub(super) struct UncopiedLogs {
     pub topic_created_at: u64,
     /// The creation time of each topic and the id of each partition in which a log has ended.
     ended: BTreeSet<(u64, u32)>,
+    /// Whether a pause or the destination keeps the copy from beginning.
+    pub is_held_up: bool,
     /// How many purges have been seen.
     purges: u64,
 }
@@ -42,11 +46,20 @@ pub(super) struct EndedBacklog {
 
 impl UncopiedLogs {
     /// Continues with what [`UncopiedLogs::ends_to_save`] has returned before a restart.
-    pub fn restored(control: &ControlState, name: &TopicPlan, fixed: &TopicStart) -> UncopiedLogs {
+    pub fn restored(
+        records: &ControlRecords,
+        name: &TopicPlan,
+        fixed: &TopicStart,
+    ) -> UncopiedLogs {
         let topic_created_at = fixed.found.map_or(0, |(created_at, _)| created_at);
-        let ends = control.known_ends(&name.upstream, topic_created_at).into_iter().flatten();
+        let has_heads = !records.skips_messages();
+        let ends =
+            records.state().known_ends(&name.upstream, topic_created_at).into_iter().flatten();
         let ledgers = ends.map(|(&id, &end)| {
-            (id, Ledger::unread(id, topic_created_at, fixed.offsets.get(&id).copied(), end))
+            let start = fixed.offsets.get(&id).copied();
+            let time = fixed.append_times.get(&id).filter(|_| has_heads);
+            let head = start.zip(time).map(|(offset, &micros)| AppendTime { offset, micros });
+            (id, Ledger::unread(id, topic_created_at, start, end).with_later_head(head))
         });
         UncopiedLogs { topic_created_at, ledgers: ledgers.collect(), ..UncopiedLogs::default() }
     }
@@ -55,6 +68,15 @@ impl UncopiedLogs {
     pub fn ends_to_save(&self) -> BTreeMap<u32, u64> {
         let balances = self.ledgers.iter().map(|(id, ledger)| (*id, ledger.balance()));
         balances.filter(|(_, it)| it.later_waiting > 0).map(|(id, it)| (id, it.later_end)).collect()
+    }
+
+    /// The next partition whose head must be polled. A copy that begins at once needs none.
+    pub fn poll_head(&mut self) -> Option<u32> {
+        self.ledgers.iter_mut().find_map(|(id, ledger)| {
+            let Balance { later_end, later_waiting, .. } = ledger.balance();
+            let is_wanted = later_waiting > 0 && (self.is_held_up || ledger.later_head().is_some());
+            (is_wanted && ledger.poll_head(later_end)).then_some(*id)
+        })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -68,9 +90,11 @@ impl UncopiedLogs {
         }
     }
 
-    /// Whether the log of this partition is known to have gone beyond this end offset.
+    /// Whether the log of this partition is known to have gone beyond this end offset, or may have
+    /// followed another one.
     pub fn exceeds(&self, partition: u32, end: u64) -> bool {
-        self.ledgers.get(&partition).is_some_and(|ledger| ledger.balance().later_end > end)
+        let ledger = self.ledgers.get(&partition);
+        ledger.is_some_and(|ledger| ledger.balance().later_end > end || ledger.is_in_doubt())
     }
 
     /// Leaves the log of this partition to its feed.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::ingest::iggy::holes::is_first_after_crash;
 use crate::ingest::iggy::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
+use crate::statefile::witness::AppendTime;
 use crate::time::Millis;
 
 /// The reason of a suspected loss.
@@ -28,6 +29,10 @@ pub(super) struct Log {
     pub proven: u64,
     pub ending: Option<LossCause>,
     pub is_closed: bool,
+    /// The first message at the latest poll of it, and the end for which that poll was made.
+    pub head: Option<AppendTime>,
+    #[serde(skip)]
+    pub probed_end: u64,
     /// An end that no lookup has to reach yet.
     #[serde(skip)]
     pub shown: u64,
@@ -123,6 +128,31 @@ impl Log {
         if row.messages_count == 0 {
             self.earlier = self.seen;
         }
+    }
+
+    /// Takes the `first` message of a reply from a log that ends at `end`. If another log has taken
+    /// the place of this one, the count begins again, and the former log's loss is returned. A node
+    /// that `may_lag` can show an older head.
+    pub fn observe_head(
+        &mut self,
+        first: AppendTime,
+        end: u64,
+        may_lag: bool,
+        now: Millis,
+    ) -> Option<LogLoss> {
+        let differs = |head: AppendTime| first.micros > head.micros || (!may_lag && first != head);
+        let head = self.head.replace(first);
+        if !head.is_some_and(|head| first.offset <= head.offset && differs(head)) {
+            self.earlier = self.earlier.max(self.seen.min(end));
+            return None;
+        }
+        // The latest lookup has already shown the next log, unless that one is shorter.
+        let (lost_end, seen) =
+            if end < self.seen { (self.seen, 0) } else { (self.earlier, self.seen) };
+        let loss = self.loss(LossCause::Rewritten, self.owed_from..lost_end, now);
+        let Log { topic, partition, head, .. } = *self;
+        *self = Log { partition, head, ..Log::new(topic, 0, seen) };
+        loss
     }
 
     /// Takes an end that is certainly this log's.

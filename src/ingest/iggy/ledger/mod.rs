@@ -10,19 +10,22 @@
 //! position. Only its owner closes it, because a policy may follow. *Later logs* are known only
 //! from lookups, are owed from offset 0, and end as soon as the judge finds that likely.
 //!
-//! Every layout in this module is a stored format.
+//! A position moves forward only with a permission from [`moves`], and [`heads`] identifies the logs
+//! that nobody reads. Every layout in this module is a stored format.
 
+mod heads;
 mod log;
+mod moves;
 #[cfg(test)]
 mod tests;
 
-use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use self::log::Log;
 pub(crate) use self::log::{LogLoss, LossCause, POSSIBLE_GAP};
+pub(crate) use self::moves::{Accepted, Move, Passing, ShownMessages};
 use super::holes::{is_first_after_crash, may_span_hole};
 use super::log_identity::{Ending, Observation, Observer, ShownLog, Verdict};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
@@ -51,7 +54,8 @@ pub(crate) struct Ledger {
     /// The ends of the read log at the times when upstream went out of sight. The messages below
     /// them have existed, even if a crash has left a hole in their place.
     ends_before_outages: Vec<u64>,
-    /// The wall times between which upstream was out of sight, until a reply continues the log.
+    /// When upstream went out of sight, and when it answered again, by the wall clock. A reply that
+    /// continues the read log clears this.
     outage: Option<(u64, Option<u64>)>,
     /// Whether upstream has lost the end of the read log. That is a loss even if the log goes on.
     is_cut: bool,
@@ -59,6 +63,9 @@ pub(crate) struct Ledger {
     cut_at: u64,
     #[serde(skip)]
     position: u64,
+    /// The offset after the latest messages that were accepted.
+    #[serde(skip)]
+    accepted_end: u64,
     #[serde(skip)]
     saving: Saving,
 }
@@ -111,7 +118,8 @@ impl Ledger {
         Ledger { read, newest_topic: topic_created_at, ..Ledger::new(partition) }
     }
 
-    /// The ledger of a log that has reached `end`, and in which no reader has a position yet.
+    /// The ledger of a log that has reached `end` and has no reader yet. Its copy begins at `start`,
+    /// or else where [`Ledger::fix_start`] will say.
     pub fn unread(partition: u32, topic_created_at: u64, start: Option<u64>, end: u64) -> Ledger {
         let later = vec![Log::new(topic_created_at, start.unwrap_or(NOT_FIXED), end)];
         Ledger { later, newest_topic: topic_created_at, ..Ledger::new(partition) }
@@ -123,6 +131,13 @@ impl Ledger {
             let end = saved.backlog_end.unwrap_or(0);
             Ledger::reading(entry.partition, entry.upstream_created_at, end)
         })
+    }
+
+    /// The end of the backlog that the ledger of a saved `entry` still owes, if there is one.
+    pub fn owed_end(entry: &FeedState, saved: &SavedLog) -> Option<u64> {
+        let is_recorded = entry.gaps.last().is_some_and(|gap| gap.last >= entry.position);
+        let end = Ledger::of_entry(entry, saved).balance().end;
+        (end > entry.position && !is_recorded).then_some(end)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Ledger> {
@@ -172,6 +187,10 @@ impl Ledger {
 
     pub fn partition(&self) -> u32 {
         self.partition
+    }
+
+    pub fn is_reading(&self) -> bool {
+        self.read.is_some()
     }
 
     /// Whether a lookup has shown when the read log's partition was created.
@@ -416,25 +435,6 @@ impl Ledger {
         self.later.iter_mut().for_each(|log| log.seen = log.highest_end());
     }
 
-    /// Records that the server has no message at these offsets of the read log since a crash.
-    /// Those that it had shown before are lost, and the others never had a message.
-    pub fn observe_hole(&mut self, hole: Range<u64>, now: Millis) {
-        let Some(log) = &mut self.read else { return };
-        let known = self.ends_before_outages.iter().filter(|end| **end <= hole.end).max();
-        let lost = hole.start.max(log.owed_from)..known.copied().unwrap_or(0);
-        self.losses.extend(log.loss(LossCause::Cut, lost, now));
-        log.owed_from = log.owed_from.max(hole.end);
-    }
-
-    /// Records that retention has removed the read log's messages below `start`. Returns how many
-    /// of those from the position on were still owed.
-    pub fn observe_start(&mut self, start: u64) -> u64 {
-        let Some(log) = &mut self.read else { return 0 };
-        let count = start.saturating_sub(log.owed_from.max(self.position));
-        log.owed_from = log.owed_from.max(start);
-        count
-    }
-
     /// Records that the present later log has no message below `start`, which is not confirmed.
     pub fn observe_later_start(&mut self, start: u64, now: Millis) {
         let Some(log) = self.later.last_mut() else { return };
@@ -487,6 +487,14 @@ impl Ledger {
         self.losses.push(loss);
     }
 
+    /// Drops the read log, because its reader will begin again. The later logs stay.
+    pub fn end_reading(&mut self, now: Millis) {
+        let loss = self.balance().ending.and_then(|cause| self.close(cause, 0, now));
+        self.losses.extend(loss);
+        let Ledger { partition, later, losses, newest_topic, .. } = std::mem::take(self);
+        *self = Ledger { later, losses, newest_topic, ..Ledger::new(partition) };
+    }
+
     /// Makes the present log the read one, so that all before it have ended. `row` is its latest
     /// lookup, and it has no message below `start`. Returns the loss of those that were owed.
     pub fn begin_reading(
@@ -496,7 +504,20 @@ impl Ledger {
         start: u64,
         now: Millis,
     ) -> Option<LogLoss> {
-        let present = self.later.pop_if(|log| log.topic == topic_created_at && row.is_some());
+        if row.is_none() {
+            self.close_later_logs(now);
+        }
+        self.begin_present_log(topic_created_at, row, start, now)
+    }
+
+    fn begin_present_log(
+        &mut self,
+        topic_created_at: u64,
+        row: Option<PartitionInfo>,
+        start: u64,
+        now: Millis,
+    ) -> Option<LogLoss> {
+        let present = self.later.pop_if(|log| log.topic == topic_created_at);
         for log in std::mem::take(&mut self.later) {
             self.close_later_log(&log, LossCause::Shortened, now);
         }

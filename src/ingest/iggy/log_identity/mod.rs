@@ -124,8 +124,7 @@ impl KnownLog {
         let gone = gone.map(|known| Contradiction::MessageGone(known.offset));
         let Some(ShownMessage { offset, hash, appended_at }) = shown.first else { return gone };
         let known = message.filter(|known| known.offset == offset);
-        // Producers may repeat their messages, so an equal one does not prove the log.
-        let is_newer = appended.is_some_and(|it| offset <= it.offset && appended_at > it.micros);
+        let is_newer = appended.is_some_and(|it| it.rules_out(offset, appended_at));
         if known.is_some() && Sabotage::ForkNotNoticed.is_on() {
             None
         } else if known.is_some_and(|known| known.hash != hash) {

@@ -1,5 +1,7 @@
 //! Applies the lookup of an upstream topic, which may be missing, resized or replaced by another.
 
+use std::collections::BTreeMap;
+
 use super::{AnswerEffect, UpstreamRequest, UpstreamSession};
 use crate::config::OnMissingUpstream;
 use crate::iggy_wire::v08::CreationTime;
@@ -117,11 +119,10 @@ impl UpstreamSession {
             self.name(index),
             CreationTime(created_at)
         ));
-        saved.created_at = Some(created_at);
-        saved.partitions = found;
+        saved.enter_topic(created_at, found);
         let topic = &mut self.topics[index];
         saved.add_partitions(&topic.rows, PartitionCursor::default());
-        topic.ledgers.begin_next(saved, None);
+        topic.ledgers.clear();
         self.has_followed = true;
         topic.partitions.clear();
         topic.lookup_at = cx.now.mono;
@@ -134,11 +135,22 @@ impl UpstreamSession {
         position: &mut MirrorPosition,
         index: usize,
         info: Option<&TopicInfo>,
+        is_acked: bool,
     ) -> Result<AnswerEffect, SourceError> {
         let name = self.name(index).clone();
         let place = self.place(index);
         self.topics[index].record_lookup(info, cx.now.mono + self.plan.discovery_interval);
         let saved = &mut position.topics[place];
+        let by = self.nodes.unchecked_observer(&self.plan, index);
+        let topic = &mut self.topics[index];
+        topic.ledgers.observe_lookup(cx, (&name, saved), info, &by, is_acked);
+        if !is_acked && info.is_some_and(|info| topic.has_other_partition(saved, info)) {
+            let why = "has changed; the messages that were read before are delivered first";
+            topic.absence = Some(format!("upstream topic {name} {why}"));
+            topic.lookup_at = cx.now.mono + self.plan.retry_interval;
+            topic.partitions.clear();
+            return Ok(AnswerEffect::None);
+        }
         if let Some(effect) = info.and_then(|info| self.follow(cx, saved, index, info)) {
             return Ok(effect);
         }
@@ -162,28 +174,41 @@ impl UpstreamSession {
             topic.creation = Some(UpstreamRequest::CreateStream(index));
             topic.lookup_at = cx.now.mono;
         }
-        let mut effect = AnswerEffect::None;
-        if !saved.is_started {
+        let is_new_start = !saved.is_started;
+        if is_new_start {
             saved.start(&self.plan, info);
-            effect = AnswerEffect::Started(place);
         }
-        self.topics[index].ledgers.observe_lookup(cx, (&name, saved), info, &by);
-        let Some(info) = info.filter(|_| absence.is_none()) else {
-            self.topics[index].partitions.clear();
-            return Ok(effect);
-        };
-        let has_moved = self.adopt_logs(cx, saved, index, info)?;
+        let mut has_moved = is_new_start;
+        match info.filter(|_| absence.is_none()) {
+            Some(info) => has_moved = self.adopt_topic(cx, saved, (index, info), has_moved)?,
+            None => self.topics[index].partitions.clear(),
+        }
+        Ok(match (is_new_start, has_moved) {
+            (true, _) => AnswerEffect::Started,
+            (false, true) => AnswerEffect::Moved,
+            (false, false) => AnswerEffect::None,
+        })
+    }
+
+    /// Continues in the topic of a lookup. Returns whether the position `has_moved` or moves now.
+    fn adopt_topic(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        (index, info): (usize, &TopicInfo),
+        mut has_moved: bool,
+    ) -> Result<bool, SourceError> {
+        has_moved |= self.adopt_logs(cx, saved, index, info)?;
         let by = self.nodes.observer(&self.plan, index);
+        let ledgers = &mut self.topics[index].ledgers;
         if has_moved {
-            self.topics[index].ledgers.observe_lookup(cx, (&name, saved), Some(info), &by);
+            let by = self.nodes.unchecked_observer(&self.plan, index);
+            ledgers.observe_lookup(cx, (by.topic, saved), Some(info), &by, false);
         }
-        let has_new_witness = saved.note_emptied_logs(info, &by);
+        has_moved |= ledgers.note_emptied_logs(cx, saved, info, &by);
         self.adopt_partitions(cx, index, info)?;
         self.count_emptied_logs(cx, saved, index, info);
-        Ok(match effect {
-            AnswerEffect::None if has_moved || has_new_witness => AnswerEffect::Moved,
-            effect => effect,
-        })
+        Ok(has_moved)
     }
 
     /// Gives a cursor to each log that is new, after the policy for the one that it replaces.
@@ -205,9 +230,12 @@ impl UpstreamSession {
             let problem = problem_in(name, None, reason::HISTORY_CHANGED, detail);
             apply_on_history_changed(&self.plan, cx, problem, unread)
                 .inspect_err(|_| topic.ledgers.report_heads(cx, name, &topic.rows))?;
-            topic.ledgers.begin_next(saved, None);
+            match known < info.created_at {
+                true => topic.ledgers.end_reading(None, cx.now.mono),
+                false => topic.ledgers.clear(),
+            }
             topic.partitions.clear();
-            saved.partitions.clear();
+            saved.enter_topic(info.created_at, BTreeMap::new());
         }
         saved.created_at = Some(info.created_at);
         // A log that is younger than the mirror is owed from its first offset.
@@ -215,8 +243,7 @@ impl UpstreamSession {
         let basis = if is_younger { Basis::Reached } else { Basis::Earliest };
         has_moved |= saved.add_partitions(&info.partitions, PartitionCursor::new(0, basis));
         for row in &info.partitions {
-            let ledger = self.topics[index].ledgers.get(saved, row.id);
-            if ledger.is_some_and(|it| it.balance().ending == Some(LossCause::AddedAgain)) {
+            if self.topics[index].is_added_again(row) {
                 let detail = self.about(index, row.id, "it was removed and added again");
                 self.end_log(cx, saved, (index, row.id), LossCause::AddedAgain, detail)?;
                 has_moved = true;
@@ -237,11 +264,11 @@ impl UpstreamSession {
         let UpstreamTopic { partitions, ledgers, has_retention, .. } = &mut self.topics[index];
         for (row, reader) in info.partitions.iter().zip(partitions) {
             let Some(end) = reader.vanished_end.filter(|end| *end == row.start()) else { continue };
-            let Some(ledger) = ledgers.get(saved, row.id) else { continue };
+            let ledger = ledgers.get(saved, row.id);
             if is_first_after_crash(end) {
                 ledger.observe_hole(saved.cursor(row.id).next..end, cx.now.mono);
                 report_losses(cx, name, ledger);
-            } else if let count @ 1.. = ledger.observe_start(end) {
+            } else if let count @ 1.. = ledger.observe_start(end, cx.now.mono) {
                 let id = row.id;
                 let text = format!("{name} partition {id}: the log has no message below {end}");
                 let code = if *has_retention { reason::OFFSET_EXPIRED.code } else { POSSIBLE_GAP };

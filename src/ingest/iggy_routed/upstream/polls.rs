@@ -1,11 +1,12 @@
 //! Applies the reply to a poll to the partition's position, according to the source's policies.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{AnswerEffect, PolledPage, UpstreamSession};
-use crate::iggy_wire::{Polled, Verify};
+use crate::iggy_wire::{Polled, Record, Verify};
 use crate::ingest::iggy::fingerprint::is_from_deleted_topic;
-use crate::ingest::iggy::ledger::{LossCause, POSSIBLE_GAP};
+use crate::ingest::iggy::ledger::{Accepted, LossCause, POSSIBLE_GAP, Passing, ShownMessages};
 use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::ingest::iggy_routed::advice::{describe_hole, problem_in, report};
 use crate::ingest::iggy_routed::ledgers::report_losses;
@@ -46,8 +47,8 @@ impl UpstreamSession {
         cx: &mut SourceCtx<'_>,
         position: &mut MirrorPosition,
         (topic, id, asked_at): (usize, u32, Millis),
-        polled: &Polled,
-        connection: Option<u64>,
+        (polled, connection): (&Polled, Option<u64>),
+        is_acked: bool,
     ) -> Result<AnswerEffect, SourceError> {
         let place = self.place(topic);
         let has_retention = self.topics[topic].has_retention;
@@ -88,164 +89,199 @@ impl UpstreamSession {
         if let Some(shown) = partition.handle_outcome(cursor, &outcome) {
             self.schedule_poll(cx.now.mono, topic, id, shown);
         }
-        self.count_reply(cx, &position.topics[place], (topic, id), &outcome, end);
-        if let PollOutcome::Records(records) = outcome {
-            let records = records.into();
-            let bytes = polled.body_len();
-            return Ok(AnswerEffect::Page(PolledPage {
-                topic,
-                partition: id,
-                records,
-                bytes,
-                end,
-            }));
-        }
-        let is_gap = matches!(outcome, PollOutcome::Expired(_));
         let saved = &mut position.topics[place];
-        let Some(moved) = self.apply_policy(cx, (topic, id), saved, outcome)? else {
-            return Ok(AnswerEffect::None);
+        let is_gap = matches!(outcome, PollOutcome::Expired(_));
+        let effect = match outcome {
+            PollOutcome::Records(records) => {
+                let records = self.accept(cx, saved, (topic, id), records, end);
+                let bytes = polled.body_len();
+                AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes, end })
+            }
+            outcome => match self.apply_policy(cx, (topic, id), saved, outcome, is_acked)? {
+                true => AnswerEffect::Moved,
+                false => AnswerEffect::None,
+            },
         };
+        let ledger = self.topics[topic].ledgers.get(saved, id);
+        report_losses(cx, &self.plan.topics[topic].upstream, ledger);
         if is_gap {
-            position.expired = position.expired.saturating_add(moved.next - cursor.next);
+            let skipped = saved.cursor(id).next.saturating_sub(cursor.next);
+            position.expired = position.expired.saturating_add(skipped);
         }
-        position.topics[place].partitions.insert(id, moved);
-        Ok(AnswerEffect::Moved)
+        Ok(effect)
     }
 
-    /// Shows the partition's ledger a reply that has this `outcome` and this `end`.
-    fn count_reply(
+    /// Shows the partition's ledger the new `records` of a log that has this `end`.
+    fn accept(
         &mut self,
         cx: &mut SourceCtx<'_>,
         saved: &TopicPosition,
         (topic, id): (usize, u32),
-        outcome: &PollOutcome,
+        records: Vec<Record>,
         end: u64,
-    ) {
+    ) -> Accepted<VecDeque<Record>> {
         let by = self.nodes.observer(&self.plan, topic);
-        let Some(ledger) = self.topics[topic].ledgers.get(saved, id) else { return };
-        let next = saved.cursor(id).next;
-        match outcome {
-            PollOutcome::Records(records) => {
-                let holes = records.windows(2).map(|it| it[0].next_offset()..it[1].first_offset());
-                for hole in holes.filter(|hole| !hole.is_empty()) {
-                    ledger.observe_hole(hole, cx.now.mono);
-                }
-                // A reply that was read ahead may be older than the latest lookup.
-                ledger.restart_grace_periods();
-                if end > ledger.balance().end {
-                    cx.request(Action::Save);
-                }
-                ledger.observe_poll(end, &by, cx.now.mono);
+        let ledger = self.topics[topic].ledgers.get(saved, id);
+        let first = records.first().map_or(0, Record::first_offset);
+        let shown = ShownMessages {
+            offsets: first..records.last().map_or(0, Record::next_offset),
+            appended_at: records.first().map(|record| record.appended_at().0),
+            log_end: end,
+        };
+        let accepted = ledger.accept(VecDeque::from(records), shown, cx.now.mono);
+        for (record, next) in accepted.iter().zip(accepted.iter().skip(1)) {
+            if record.next_offset() < next.first_offset() {
+                ledger.observe_hole(record.next_offset()..next.first_offset(), cx.now.mono);
             }
-            PollOutcome::CaughtUp => ledger.observe_poll(end, &by, cx.now.mono),
-            PollOutcome::NeedsLookup => ledger.observe_first_message(),
-            &PollOutcome::Begins(start) if ledger.balance().end > 0 && !by.may_lag => {
-                if let count @ 1.. = ledger.observe_start(start) {
-                    let name = &self.plan.topics[topic].upstream;
-                    let why = "the first messages have expired since the log was looked up";
-                    report(cx, (POSSIBLE_GAP, count), format!("{name} partition {id}: {why}"));
-                }
-            }
-            PollOutcome::Hole(offset) => ledger.observe_hole(next..*offset, cx.now.mono),
-            _ => {}
         }
-        report_losses(cx, &self.plan.topics[topic].upstream, ledger);
+        // A reply that was read ahead may be older than the latest lookup.
+        ledger.restart_grace_periods();
+        if end > ledger.balance().end {
+            cx.request(Action::Save);
+        }
+        ledger.observe_poll(end, &by, cx.now.mono);
+        accepted
     }
 
-    /// Where the cursor moves after a reply without usable messages.
+    /// Acts on a reply without usable messages, and returns whether the cursor has changed. It
+    /// passes no offset until all that was read `is_acked`, because those messages could be needed
+    /// again.
     fn apply_policy(
         &mut self,
         cx: &mut SourceCtx<'_>,
         (topic, id): (usize, u32),
         saved: &mut TopicPosition,
         outcome: PollOutcome,
-    ) -> Result<Option<PartitionCursor>, SourceError> {
+        is_acked: bool,
+    ) -> Result<bool, SourceError> {
+        use PollOutcome::{Begins, Expired, Hole, Vanished};
+        let now = cx.now.mono;
         let cursor = saved.cursor(id);
-        let next = cursor.next;
         let created_at = saved.created_at.unwrap_or(0);
         let known = self.partition(topic, id).known_log(cursor, created_at, id);
-        if let PollOutcome::Begins(start)
-        | PollOutcome::Expired(start)
-        | PollOutcome::Vanished(start) = outcome
-            && !self.nodes.observer(&self.plan, topic).confirms_start(&known, start)
-        {
-            self.request_comparison(cx, topic, id);
-            self.partition(topic, id).doubt_start();
-            self.wait(cx.now.mono, topic, id);
-            return Ok(None);
-        }
-        let balance = self.topics[topic].ledgers.get(saved, id).map(|ledger| ledger.balance());
-        let has_ended = balance.is_some_and(|it| it.is_closed && it.has_other_log());
+        let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
+        // An empty reply cannot refute the message that has shown another log.
+        let is_empty = match outcome {
+            PollOutcome::CaughtUp => !self.partition(topic, id).has_shown_message(),
+            Expired(_) | Vanished(_) => true,
+            _ => false,
+        };
+        let by = self.nodes.observer(&self.plan, topic);
+        let ledgers = &mut self.topics[topic].ledgers;
+        let has_ended = is_empty && ledgers.balance(id).has_other_log();
         match outcome {
-            // Retention has since removed the message that had shown another log.
-            PollOutcome::Expired(_) | PollOutcome::Vanished(_) if has_ended => {
+            Begins(start) | Expired(start) | Vanished(start)
+                if !by.confirms_start(&known, start) =>
+            {
+                self.request_comparison(cx, topic, id);
+                self.partition(topic, id).doubt_start();
+                self.wait(now, topic, id);
+            }
+            Expired(_) | Hole(_) | Vanished(_) if !is_acked => self.await_acks(now, topic, id),
+            _ if has_ended && !is_acked => self.await_acks(now, topic, id),
+            _ if has_ended => {
                 let detail = self.about(topic, id, "it has another log than the one that was read");
                 self.end_log(cx, saved, (topic, id), LossCause::Rewritten, detail)?;
-                Ok(Some(saved.cursor(id)))
+                return Ok(true);
             }
-            PollOutcome::Records(_)
-            | PollOutcome::CaughtUp
-            | PollOutcome::Again
-            | PollOutcome::OverlapAlone => Ok(None),
-            PollOutcome::NeedsLookup => {
-                self.look_up_now(cx.now.mono, topic);
-                Ok(None)
+            Begins(_) | Expired(_) | Hole(_) => {
+                self.skip(cx, (topic, id), saved, outcome, end)?;
+                return Ok(true);
             }
-            PollOutcome::Anchored(cursor) => Ok(Some(cursor)),
-            PollOutcome::Begins(offset) => Ok(Some(PartitionCursor::at_log_start(offset))),
-            PollOutcome::Hole(offset) => {
-                cx.warn(self.about(topic, id, &describe_hole(next, offset)));
-                Ok(Some(PartitionCursor::reached(offset)))
-            }
-            PollOutcome::Expired(earliest) => {
-                let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
-                let subject = format!("{} partition {id}", self.name(topic));
-                let log = (&*subject, self.topics[topic].ledgers.get(saved, id));
-                let has_had_ending = saved.endings > 0;
-                apply_on_offset_expired(&self.plan, cx, log, next, earliest..end, has_had_ending)
-                    .map(Some)
-            }
-            PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => Ok(None),
-            PollOutcome::Vanished(end) => {
+            Vanished(_) if cursor.basis == Basis::Earliest => {}
+            Vanished(end) => {
                 // If the next lookup shows an emptied log, the ledger counts the messages.
-                self.look_up_now(cx.now.mono, topic);
+                self.look_up_now(now, topic);
                 if self.topics[topic].rows.get(id as usize).is_none_or(|row| row.start() != end) {
+                    let next = cursor.next;
                     let why = format!("the log ends at {end}, but has no message from {next} on");
                     report(cx, (POSSIBLE_GAP, 1), self.about(topic, id, &why));
                 }
-                Ok(None)
+            }
+            PollOutcome::CaughtUp => ledgers.get(saved, id).observe_poll(end, &by, now),
+            PollOutcome::Records(_) | PollOutcome::Again | PollOutcome::OverlapAlone => {}
+            PollOutcome::NeedsLookup => {
+                ledgers.get(saved, id).observe_first_message();
+                self.look_up_now(now, topic);
+            }
+            PollOutcome::Anchored(cursor) => {
+                saved.set_witness(id, cursor);
+                return Ok(true);
             }
             PollOutcome::Wrong(why) => {
-                Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, self.about(topic, id, &why)))
+                let detail = self.about(topic, id, &why);
+                return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
             }
-            PollOutcome::Doubtful(shown) => self.judge(cx, topic, saved, &known, shown),
+            PollOutcome::Doubtful(shown) => {
+                return self.judge(cx, topic, saved, (&known, shown), is_acked);
+            }
         }
+        Ok(false)
     }
 
-    /// Shows a reply to the partition's judge, and returns where the cursor moves.
+    /// Moves the cursor over the offsets that a log with this `end` has no messages at.
+    fn skip(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        saved: &mut TopicPosition,
+        outcome: PollOutcome,
+        end: u64,
+    ) -> Result<(), SourceError> {
+        let name = &self.plan.topics[topic].upstream;
+        let subject = format!("{name} partition {id}");
+        let next = saved.cursor(id).next;
+        let ledgers = &mut self.topics[topic].ledgers;
+        match outcome {
+            PollOutcome::Begins(start) => ledgers.begin_at(cx, (name, saved), id, start),
+            PollOutcome::Hole(to) => {
+                cx.warn(format!("{subject}: {}", describe_hole(next, to)));
+                let step = ledgers.get(saved, id).pass(to, Passing::Hole, cx.now.mono);
+                saved.pass(id, &step, Basis::Reached);
+            }
+            PollOutcome::Expired(start) => {
+                let has_had_ending = ledgers.has_had_ending;
+                let log = (&*subject, ledgers.get(saved, id));
+                let (step, basis) =
+                    apply_on_offset_expired(&self.plan, cx, log, next, start..end, has_had_ending)?;
+                saved.pass(id, &step, basis);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Repeats a poll a little later, when the messages before it may have been acked.
+    fn await_acks(&mut self, now: Millis, topic: usize, id: u32) {
+        let pause = self.plan.poll_interval;
+        self.partition(topic, id).doubt_start();
+        self.partition(topic, id).schedule.back_off_until(now + pause);
+    }
+
+    /// Shows a reply to the partition's judge, and returns whether the cursor has changed.
     fn judge(
         &mut self,
         cx: &mut SourceCtx<'_>,
         topic: usize,
         saved: &mut TopicPosition,
-        known: &KnownLog,
-        shown: ShownLog,
-    ) -> Result<Option<PartitionCursor>, SourceError> {
+        (known, shown): (&KnownLog, ShownLog),
+        is_acked: bool,
+    ) -> Result<bool, SourceError> {
         let id = known.partition;
         let now = cx.now.mono;
         let by = self.nodes.observer(&self.plan, topic);
         let reader = &mut self.topics[topic].partitions[id as usize];
         let has_differed = shown.first.is_some() && !reader.is_probing();
         let verdict = reader.judge(known, &Observation::Poll(shown), &by, now);
-        if let Some(Ending::Rewritten(_)) = verdict.likely_ending()
-            && let Some(ledger) = self.topics[topic].ledgers.get(saved, id)
-        {
-            ledger.observe_other_log(shown.end);
+        if let Some(Ending::Rewritten(_)) = verdict.likely_ending() {
+            self.topics[topic].ledgers.get(saved, id).observe_other_log(shown.end);
         }
         match verdict {
+            Verdict::Continue | Verdict::Ended(_) if !is_acked => self.wait(now, topic, id),
             // This node has kept what the others have trimmed, so its message becomes the anchor.
             Verdict::Continue if has_differed => {
-                return Ok(Some(PartitionCursor::reached(saved.cursor(id).next)));
+                saved.set_witness(id, PartitionCursor::reached(0));
+                return Ok(true);
             }
             Verdict::Doubted(doubt) if doubt.probe() == Some(Probe::Lookup) => {
                 self.look_up_now(now, topic)
@@ -254,10 +290,10 @@ impl UpstreamSession {
             Verdict::Ended(ending) => {
                 let detail = self.about(topic, id, &ending.describe(known, &shown));
                 self.end_log(cx, saved, (topic, id), ending.into(), detail)?;
-                return Ok(Some(saved.cursor(id)));
+                return Ok(true);
             }
         }
-        Ok(None)
+        Ok(false)
     }
 
     /// Handles the verdict that a partition has another log, and moves its cursor to that one.
@@ -280,13 +316,13 @@ impl UpstreamSession {
             apply_on_history_changed(&self.plan, cx, problem, unread)
                 .inspect_err(|_| ledgers.report_heads(cx, name, rows))?;
         }
-        ledgers.begin_next(saved, Some(id));
-        saved.partitions.insert(id, PartitionCursor::reached(0));
+        ledgers.end_reading(Some(id), cx.now.mono);
+        saved.restart(id, Basis::Reached);
         self.look_up_now(cx.now.mono, topic);
         Ok(())
     }
 
-    /// Has the topic looked up before any further poll.
+    /// Schedules a lookup of the topic before its next poll.
     fn look_up_now(&mut self, now: Millis, topic: usize) {
         self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now);
     }
@@ -310,7 +346,7 @@ impl UpstreamSession {
         is_doubted || (is_first && has_left_node)
     }
 
-    /// Has the nodes compared soon, including the starts of this partition.
+    /// Requests an early comparison of the nodes, which includes the starts of this partition.
     fn request_comparison(&self, cx: &mut SourceCtx<'_>, topic: usize, partition: u32) {
         let cluster = self.plan.from.key.clone();
         cx.request(Action::CompareStarts { cluster, topic: self.name(topic).clone(), partition });

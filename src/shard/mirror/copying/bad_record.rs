@@ -15,10 +15,12 @@ use std::ops::Range;
 
 use super::dead_letter::{DeadLetterProgress, DeadLetterWriter};
 use crate::config::OnBadRecord;
+use crate::ingest::iggy::ledger::Passing;
 use crate::shard::event::Output;
 use crate::shard::message::ShardMessage;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::destination::Destination;
+use crate::shard::mirror::history::UpstreamHistory;
 use crate::shard::mirror::parts::{FeedConfig, FeedTransition, Flow, MirrorFeedComponents, fail};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
@@ -200,6 +202,7 @@ impl BadRecords {
     /// Skips the pending message, and returns the warning to log.
     fn skip_pending_message(
         &mut self,
+        history: &mut UpstreamHistory,
         checkpoint: &mut MirrorCheckpoint,
         destination: &mut Destination,
         ctx: &mut Ctx<'_>,
@@ -208,7 +211,8 @@ impl BadRecords {
         let fresh =
             SkipSeries { epoch, offsets: offset..offset, has_skip_without_error_code: false };
         let mut series = self.skips_ending_at_position(checkpoint).unwrap_or(fresh);
-        checkpoint.skip_message(ctx);
+        let next = history.pass(checkpoint, ctx, checkpoint.position() + 1, Passing::Recorded);
+        checkpoint.skip_message(ctx, next);
         series.offsets.end += 1;
         series.has_skip_without_error_code |=
             matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
@@ -300,12 +304,15 @@ pub(crate) fn apply_letter_progress(
     ctx: &mut Ctx<'_>,
     progress: DeadLetterProgress,
 ) -> Flow<bool> {
-    let MirrorFeedComponents { config, bad_records, checkpoint, destination, .. } = parts;
+    let MirrorFeedComponents { config, bad_records, checkpoint, destination, upstream, .. } = parts;
+    let history = upstream.history_mut();
     match progress {
         DeadLetterProgress::Pending => Continue(false),
         DeadLetterProgress::NeedsMessage => Continue(true),
         DeadLetterProgress::Stored => {
-            let Some(text) = bad_records.skip_pending_message(checkpoint, destination, ctx) else {
+            let Some(text) =
+                bad_records.skip_pending_message(history, checkpoint, destination, ctx)
+            else {
                 return Continue(false);
             };
             warn(config, checkpoint, ctx, &text);

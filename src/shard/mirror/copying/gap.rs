@@ -18,6 +18,7 @@ use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::iggy::fingerprint::{end_of_empty_reply, fingerprint};
 use crate::ingest::iggy::holes::is_first_after_crash;
+use crate::ingest::iggy::ledger::Passing;
 use crate::ingest::iggy::log_identity::ShownLog;
 use crate::shard::mirror::buffers::{FeedBuffers, MAX_QUERY_REPLY_BYTES};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
@@ -50,8 +51,7 @@ enum OffsetJumpQuery {
 /// or a hole.
 #[derive(Clone, Copy, Debug)]
 enum ExplainedOffsetJump {
-    /// The second offset is where the log begins.
-    Gap(u64, u64),
+    Gap { resume_at: u64, log_start: u64 },
     Hole(u64),
 }
 
@@ -153,7 +153,13 @@ impl GapDetector {
             {
                 return JumpFinding::LacksLastMessage(without_expiry(0));
             }
-            OffsetJumpQuery::Earliest => return self.handle_log_start(upstream, found, first, end),
+            OffsetJumpQuery::Earliest => {
+                if first == Some(checkpoint.position()) {
+                    let ledger = upstream.history_mut().ledger_at(checkpoint);
+                    ledger.observe_start(checkpoint.position(), now);
+                }
+                return self.handle_log_start(upstream, found, first, end);
+            }
             OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
                 let saved =
                     checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
@@ -268,7 +274,7 @@ impl GapDetector {
             (_, InitialOffset::Latest) => upstream.reader().reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
-        self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to, earliest));
+        self.jump_to_skip = Some(ExplainedOffsetJump::Gap { resume_at: to, log_start: earliest });
         Continue(())
     }
 
@@ -279,14 +285,14 @@ impl GapDetector {
         let writer = destination.writer();
         let end = writer.next_offset();
         match self.jump_to_skip.take_if(|_| writer.is_empty()) {
-            Some(ExplainedOffsetJump::Gap(to, log_start)) => {
-                checkpoint.skip_as_gap(ctx, to, end);
+            Some(ExplainedOffsetJump::Gap { resume_at: to, log_start }) => {
+                let step = upstream.history_mut().pass(checkpoint, ctx, to, Passing::Expired);
+                checkpoint.skip_as_gap(ctx, step, end);
                 upstream.history_mut().handle_log_start(log_start);
             }
             Some(ExplainedOffsetJump::Hole(to)) => {
-                let ledger = upstream.history_mut().ledger_at(checkpoint);
-                ledger.observe_hole(checkpoint.position()..to, ctx.now.mono);
-                checkpoint.continue_at(to, end);
+                let step = upstream.history_mut().pass(checkpoint, ctx, to, Passing::Hole);
+                checkpoint.skip_hole(step, end);
             }
             None => return false,
         }

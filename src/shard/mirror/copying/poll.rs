@@ -24,6 +24,7 @@ use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo, Verify};
 use crate::ingest::iggy::anchor::Tie;
 use crate::ingest::iggy::fingerprint::fingerprint;
+use crate::ingest::iggy::ledger::Passing;
 use crate::ingest::iggy::log_identity::KnownLog;
 use crate::ingest::iggy::reader::{Outcome, PollRequest, Reader};
 use crate::shard::mirror::buffers::FeedBuffers;
@@ -184,7 +185,8 @@ impl FeedPoller {
             }
         } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
             if parts.destination.writer().is_empty() {
-                parts.checkpoint.move_past_recorded_gap(ctx, to);
+                let step = parts.copy().pass(ctx, to, Passing::Recorded);
+                parts.checkpoint.move_past_recorded_gap(ctx, step);
                 parts.seek_reader_to_position(None);
                 ctx.request_turn_at(Some(ctx.now.mono));
             }
@@ -200,6 +202,7 @@ impl FeedPoller {
             && let Some(run) =
                 self.read_ahead.take_next_run(parts.upstream.reader_mut(), &mut parts.buffers, ctx)
         {
+            let run = parts.upstream.accept(&parts.checkpoint, ctx, run, None);
             parts.queue_for_sending(ctx.now.mono, run);
             if parts.handle_primary_reply(parts.upstream.conn()) {
                 parts.set_status(ctx, reason::RUNNING, "");
@@ -279,7 +282,7 @@ impl FeedPoller {
             return;
         }
         match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
-            Some(run) => self.queue_run(parts, ctx, run, bytes),
+            Some(run) => self.queue_run(parts, ctx, (run, None), bytes),
             None => ctx.budget.arrived(reservation, 0, 0),
         }
     }
@@ -289,13 +292,14 @@ impl FeedPoller {
         &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
-        run: Run,
+        (run, appended_at): (Run, Option<u64>),
         bytes: u64,
     ) {
         let held = (bytes + run.index_memory_bytes())
             .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
         ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
         self.unreadable_record.handle_read(run.next_offset());
+        let run = parts.upstream.accept(&parts.checkpoint, ctx, run, appended_at);
         parts.queue_for_sending(ctx.now.mono, run);
         self.report_running(parts, ctx);
     }
@@ -600,6 +604,7 @@ impl FeedPoller {
         let bytes = polled.body_len();
         let asked = parts.config.partition;
         let answered = polled.partition;
+        let appended_at = polled.first_appended_at();
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
         let below_start = message_below_start(&parts.upstream, &polled);
@@ -630,7 +635,7 @@ impl FeedPoller {
         match outcome {
             Outcome::Records(run) => {
                 self.later_tie.handle_records();
-                self.queue_run(parts, ctx, *run, bytes);
+                self.queue_run(parts, ctx, (*run, appended_at), bytes);
             }
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.

@@ -4,6 +4,7 @@
 //! A lookup cannot tell growth from a purge that was followed by more messages. When the end of a
 //! partition has changed, its *anchor*, the last copied message, is therefore polled too. If it is
 //! still there, the end in that reply belongs to the copied log, and a later purge is a known loss.
+//! A log that has followed the copied one has no anchor, so its *head* is polled instead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,6 +35,9 @@ pub(crate) struct StaleLagLookups {
     next_lookup_by_source: BTreeMap<SourceKey, Millis>,
     /// The requests that are yet to be sent, each with the feed whose connection carries it.
     queued_requests: VecDeque<(FeedId, Request)>,
+    /// The feeds whose latest poll is that of a head, and those whose head does not fit a reply.
+    asking_for_head: BTreeSet<FeedId>,
+    with_large_head: BTreeSet<FeedId>,
 }
 
 impl StaleLagLookups {
@@ -157,21 +161,59 @@ impl StaleLagLookups {
             cx.ready_feeds.extend((has_backlog || history.may_have_ended()).then_some(*id));
             let has_changed =
                 has_backlog && balance != before && history.ledger().is_read_log(info);
-            let poll = anchor_poll(feed.parts).filter(|_| has_changed && !feed.is_copying);
-            self.queued_requests.extend(poll.map(|poll| (*id, poll)));
+            match anchor_poll(feed.parts).filter(|_| has_changed) {
+                _ if feed.is_copying => {}
+                Some(poll) => {
+                    self.asking_for_head.remove(id);
+                    self.queued_requests.push_back((*id, poll));
+                }
+                None => self.queue_head_poll(feed.parts),
+            }
         }
+        self.hurry(cx.now);
+    }
+
+    fn hurry(&mut self, now: Millis) {
         if !self.queued_requests.is_empty() {
-            self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
+            self.next_turn_at = self.next_turn_at.min(now + IDLE_REQUEST_RETRY_DELAY);
         }
     }
 
-    /// Takes the reply to the poll of a feed's witness.
-    pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
+    fn queue_head_poll(&mut self, parts: &mut MirrorFeedComponents) {
+        let id = parts.config.id;
+        if !self.with_large_head.contains(&id) && parts.upstream.history_mut().poll_head() {
+            let query = PartitionQuery::single_message(RequestPurpose::Poll, PollFrom::First);
+            self.asking_for_head.insert(id);
+            self.queued_requests.push_back((id, parts.config.poll_request(query)));
+        }
+    }
+
+    /// Records that a reply was too large. That ends the connection, so no head is polled again.
+    pub fn handle_too_large(&mut self, id: FeedId) {
+        self.with_large_head.extend(self.asking_for_head.take(&id));
+    }
+
+    /// Takes the reply to the poll of a feed's witness or of a head.
+    pub fn handle_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
+        let is_head = self.asking_for_head.remove(&id);
         let feed = cx.feeds.mirror_mut(id).map(|feed| feed.as_idle_feed_view());
         let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
         let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
-        parts.upstream.history_mut().handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
+        let history = parts.upstream.history_mut();
+        let before = history.balance().ending;
+        match is_head {
+            true => history.handle_head(cx.conns, shown, cx.now),
+            false => history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now),
+        }
+        // Only a lookup shows which log has followed one that has ended.
+        if history.balance().ending != before || (is_head && history.ledger().has_losses()) {
+            let lookup = topic_lookup_request(&parts.config.topic.upstream);
+            self.queued_requests.push_back((id, lookup));
+        } else {
+            self.queue_head_poll(parts);
+        }
+        self.hurry(cx.now);
         cx.ready_feeds.push_back(id);
     }
 }

@@ -316,7 +316,8 @@ impl IdleTopicMonitors {
             _ if cx.draining => {}
             Ok(Reply::Topic(Some(info))) => self.stale_lags.handle_lookup(cx, &feeds, &info),
             Ok(Reply::Topic(None)) => self.stale_lags.show_lookup(cx, &feeds, None),
-            Ok(Reply::Polled(polled)) => StaleLagLookups::handle_anchor(cx, to.feed, &polled),
+            Ok(Reply::Polled(polled)) => self.stale_lags.handle_poll(cx, to.feed, &polled),
+            Err(Failure::TooLarge { .. }) => self.stale_lags.handle_too_large(to.feed),
             _ => {}
         }
     }

@@ -353,6 +353,7 @@ impl LogTailComparison {
             if let Some((probe, shown)) = find_rewrite(&known, end, polled, records) {
                 return self.judge(checkpoint, history, ctx, probe, shown);
             }
+            history.handle_read(checkpoint, ctx, log_end, None);
             self.found_equal_messages = true;
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));

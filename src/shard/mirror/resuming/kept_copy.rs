@@ -17,6 +17,7 @@ use super::purge::PurgeDetector;
 use crate::fanout::verdict::is_counted;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::iggy::holes::LastBelow;
+use crate::ingest::iggy::ledger::Passing;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::history::NewCopyCause;
@@ -132,7 +133,8 @@ impl KeptCopyCheck {
             copy.history.drop_backlog(ctx.now.mono);
             copy.checkpoint.record_epoch_cause("both clusters have removed the partition".into());
             copy.checkpoint.mark_outdated_gaps(created_at);
-            copy.checkpoint.start_copy(0, 0, created_at, info.created_at);
+            let step = copy.pass(ctx, 0, Passing::Start);
+            copy.checkpoint.start_copy(step, 0, created_at, info.created_at);
             copy.checkpoint.save_before_send(ctx);
         }
         let checkpoint = &mut *copy.checkpoint;
@@ -249,7 +251,7 @@ fn adopt_unacked_copies(copy: &mut CopyState<'_>, ctx: &mut Ctx<'_>, info: &Topi
     if let Some(end) = end.min(map.downstream(copy.history.balance().end))
         && let Some(position) = map.upstream(end).filter(|it| *it > copy.checkpoint.position())
     {
-        copy.checkpoint.adopt_compared_position(ctx, position, end, None);
+        copy.adopt_copies(ctx, position, end, None);
         copy.checkpoint.mark_changed(ctx);
     }
 }

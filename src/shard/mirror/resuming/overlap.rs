@@ -23,6 +23,7 @@ use self::stored::{Page, StoredMessage};
 use super::locate::CopyStart;
 use crate::batch::OffsetMap;
 use crate::iggy_wire::{PollFrom, Polled, Verify};
+use crate::ingest::iggy::ledger::Passing;
 use crate::sabotage::Sabotage;
 use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::history::NewCopyCause;
@@ -272,7 +273,8 @@ impl OverlapCheck {
             repeats: 0..0,
         };
         copy.start_copy(ctx, start, target, polled);
-        copy.checkpoint.continue_after_copies(last);
+        let step = copy.pass(ctx, last.offset + 1, Passing::Copied);
+        copy.checkpoint.continue_after_copies(step, last);
     }
 
     fn act_on(&mut self, copy: &mut CopyState<'_>, verdict: SearchVerdict) -> Flow<OverlapOutcome> {

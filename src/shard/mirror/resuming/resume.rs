@@ -324,7 +324,7 @@ impl Resume {
                 if let Some((position, to)) = comparison.offsets_after_hole {
                     parts.checkpoint.record_hole(ctx, position, to);
                 }
-                parts.checkpoint.adopt_compared_position(ctx, position, end, last);
+                parts.copy().adopt_copies(ctx, position, end, last);
                 return self.finish(end);
             }
         }
@@ -840,7 +840,7 @@ impl Resume {
             ComparisonOutcome::LogEnded(detail) => {
                 // Messages beyond the expected end were copied without an ack, and are not lost.
                 if position > copy.checkpoint.position() && tail.hole.is_none() {
-                    copy.checkpoint.adopt_compared_position(ctx, position, end, None);
+                    copy.adopt_copies(ctx, position, end, None);
                 }
                 self.last_attempt_saw_difference = false;
                 copy.history.end_log(copy.checkpoint, ctx, detail)

@@ -1,0 +1,143 @@
+//! The two ways in which a position can move forward: over messages that the ledger has accepted,
+//! and over offsets whose fate it has counted. Only this file makes an [`Accepted`] or a [`Move`],
+//! and both engines need one of them for each step.
+
+use std::ops::{Deref, DerefMut, Range};
+
+use super::{Ledger, Log, LogLoss, LossCause};
+use crate::statefile::witness::AppendTime;
+use crate::time::Millis;
+
+/// Messages that continue the read log, and that may be queued for sending.
+#[derive(Debug)]
+pub(crate) struct Accepted<T>(T);
+
+/// The permission to move a position to [`Move::to`] without sending the offsets before it.
+#[derive(Debug)]
+pub(crate) struct Move {
+    to: u64,
+    lost: u64,
+}
+
+/// Why the offsets from the position on are not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Passing {
+    /// They precede the start of the copy.
+    Start,
+    /// A comparison has found their messages at the destination.
+    Copied,
+    /// A gap record reports them.
+    Recorded,
+    /// The server has skipped them after a crash.
+    Hole,
+    /// Retention has removed them.
+    Expired,
+}
+
+/// What a reply has shown together with its new messages.
+#[derive(Clone, Debug)]
+pub(crate) struct ShownMessages {
+    pub offsets: Range<u64>,
+    /// The append time of the reply's first record, unless the reply was read behind another.
+    pub appended_at: Option<u64>,
+    pub log_end: u64,
+}
+
+impl<T> Accepted<T> {
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
+impl<T> Deref for Accepted<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for Accepted<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
+
+impl Move {
+    pub fn to(&self) -> u64 {
+        self.to
+    }
+
+    /// How many expired messages the move passes that were still owed. The owner reports them.
+    pub fn lost(&self) -> u64 {
+        self.lost
+    }
+}
+
+impl Ledger {
+    /// Takes the `messages` of a reply. If offsets before them are neither accepted nor counted,
+    /// those become a suspected loss, whatever has made the reader skip them.
+    pub fn accept<T>(&mut self, messages: T, shown: ShownMessages, now: Millis) -> Accepted<T> {
+        let ShownMessages { offsets, appended_at, log_end } = shown;
+        if let Some(log) = &mut self.read {
+            // Later messages are tied to the reader's anchor. The first ones may be read again.
+            let is_first = log.head.map_or(self.position == 0, |head| offsets.start <= head.offset);
+            if let Some(micros) = appended_at.filter(|_| is_first) {
+                let first = AppendTime { offset: offsets.start, micros };
+                self.losses.extend(log.observe_head(first, log_end, true, now));
+            }
+            let counted = self.accepted_end.max(self.position).max(log.owed_from);
+            self.losses.extend(log.loss(LossCause::Cut, counted..offsets.start, now));
+        }
+        self.accepted_end = offsets.end;
+        Accepted(messages)
+    }
+
+    /// Counts the offsets from the position up to `to`, and allows the position to pass them.
+    pub fn pass(&mut self, to: u64, why: Passing, now: Millis) -> Move {
+        let mut lost = 0;
+        match why {
+            Passing::Start | Passing::Copied | Passing::Recorded => {}
+            Passing::Hole => self.observe_hole(self.position..to, now),
+            Passing::Expired => lost = self.observe_start(to, now),
+        }
+        self.position = to;
+        Move { to, lost }
+    }
+
+    /// Records that the server has no message at these offsets of the read log since a crash.
+    /// Those that it had shown before are lost, and the others never had a message.
+    pub fn observe_hole(&mut self, hole: Range<u64>, now: Millis) {
+        let Some(log) = &mut self.read else { return };
+        let known = self.ends_before_outages.iter().filter(|end| **end <= hole.end).max();
+        let lost = hole.start.max(log.owed_from)..known.copied().unwrap_or(0);
+        self.losses.extend(log.loss(LossCause::Cut, lost, now));
+        log.owed_from = log.owed_from.max(hole.end);
+    }
+
+    /// Records that retention has removed the messages below `start`. Returns how many of those
+    /// from the position on were still owed.
+    pub fn observe_start(&mut self, start: u64, now: Millis) -> u64 {
+        if (1..=start).contains(&self.position) {
+            self.replace_purged_log(now);
+        }
+        let Some(log) = &mut self.read else { return 0 };
+        let count = start.saturating_sub(log.owed_from.max(self.position));
+        log.owed_from = log.owed_from.max(start);
+        count
+    }
+
+    /// Settles the doubt about a purge once retention has removed all that could refute it. The
+    /// reader continues in the next log, whose messages below the position it will never read.
+    fn replace_purged_log(&mut self, now: Millis) {
+        let is_purged = |log: &&Log| log.ending.is_some_and(LossCause::is_purge);
+        let Some(topic) = self.read.as_ref().filter(is_purged).map(|log| log.topic) else { return };
+        let Ledger { position, accepted_end, .. } = *self;
+        let backlog = self.close(LossCause::Shortened, 0, now);
+        let head = self.begin_present_log(topic, None, position, now);
+        let suspected = |loss: LogLoss| LogLoss { certain_end: loss.first, ..loss };
+        self.losses.extend(backlog.into_iter().chain(head).map(suspected));
+        self.position = position;
+        self.accepted_end = accepted_end;
+    }
+}
