@@ -4,8 +4,7 @@
 //!
 //! * The destination holds only beginnings of mirrored logs, one after another.
 //! * `seen = copied + lost` at rest, where `seen` comes from upstream's replies. No log is trimmed
-//!   here, so a message may be missing only if it came and went between two looks, or if its log
-//!   was purged before any copy and no lookup has shown a shorter one.
+//!   here, so a message may be missing only if it came and went between two looks.
 //! * A feed never dates an end offset that leaves out an older message. The loss in a failover is
 //!   computed from that date.
 
@@ -38,7 +37,6 @@ const LAG_SHOWN: u64 = 12_000;
 struct Life {
     /// When each message became visible under [`NAME`], by the daemon's clock.
     written_at: Vec<u64>,
-    is_purged: bool,
 }
 
 struct Trial {
@@ -85,7 +83,7 @@ impl Trial {
 
     fn begin_life(&mut self) {
         self.lives.push(Life::default());
-        self.sim.world.sightings.handle_new_log(self.sim.world.agenda.wall());
+        self.sim.world.sightings.handle_new_log(self.sim.world.agenda.wall(), self.exists);
     }
 
     /// Notes that the daemon is about to be killed, which undoes the looks that it has not saved.
@@ -161,7 +159,6 @@ impl Trial {
     fn purge(&mut self) {
         let count = [0, 3, self.overshoot(), self.overshoot()][self.sim.rng.usize(0..4)];
         self.sim.world.story.tell(|| "the topic is purged".into());
-        self.life().is_purged = true;
         self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
         self.begin_life();
         self.write(count);
@@ -331,14 +328,11 @@ impl Trial {
         let mut seen_lost = 0;
         for (log, life) in self.lives[..self.lives.len() - 1].iter().enumerate() {
             lost += life.written_at.len() as u64 - copied[log];
-            let sightings = &self.sim.world.sightings;
-            if copied[log] > 0 || !life.is_purged || sightings.is_shown_shorter(log, log + 1) {
-                seen_lost += sightings.seen(log, u64::MAX).saturating_sub(copied[log]);
-            }
+            seen_lost += self.sim.world.sightings.seen(log, u64::MAX).saturating_sub(copied[log]);
         }
         let (certain, suspected) = self.reported();
         let reported = certain + suspected;
-        assert!(reported >= seen_lost, "a silent loss: {reported} of {seen_lost} are reported");
+        assert!(reported >= seen_lost, "{}: {reported} of {seen_lost}", seeds::UNDERCOUNT);
         assert!(certain <= lost || self.has_killed, "{certain} are reported, {lost} are lost");
     }
 }
@@ -360,7 +354,7 @@ fn run(seed: u64) {
 
 #[test]
 fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
-    seeds::run_trials(300, |seed| seeds::run_allowing_open("Endings", seed, || run(seed)));
+    seeds::run_trials(300, run);
 }
 
 /// These seeds have found a leak while append times stood still, a lag of 0 in a paused feed whose

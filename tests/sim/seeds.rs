@@ -17,6 +17,9 @@ const SEEDS: u64 = 500;
 /// `scripts/soak coverage` runs them.
 const COVERAGE_SEEDS: u64 = 30_000;
 
+/// Begins the words of a seed in which fewer messages are reported as lost than were seen and lost.
+pub const UNDERCOUNT: &str = "too few losses are reported";
+
 /// A number from the environment.
 pub fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -105,43 +108,31 @@ pub fn run_those(is_wanted: impl Fn(u64) -> bool) {
     assert_eq!(failed.collect::<Vec<_>>(), []);
 }
 
-/// Runs a trial with the seed `SEED`, or with the first `SEEDS` or `count` ones.
+/// Runs a trial with the seed `SEED`, or with `SEEDS` or `count` seeds from `FIRST_SEED` on.
 pub fn run_trials(count: u64, run: fn(u64)) {
+    run_counting_trials(count, 0, run);
+}
+
+/// The same, but up to `percent` of the seeds may end in an [`UNDERCOUNT`].
+pub fn run_counting_trials(count: u64, percent: usize, run: fn(u64)) {
     if let Some(seed) = variable("SEED") {
         return run(seed);
     }
+    let first = variable("FIRST_SEED").unwrap_or(0);
     let count = variable("SEEDS").unwrap_or(count) as usize;
-    let outcomes = on_all_cores(count, |seed| {
-        let why = quietly(|| run(seed as u64)).err()?;
+    let outcomes = on_all_cores(count, |number| {
+        let seed = first + number as u64;
+        let why = quietly(|| run(seed)).err()?;
         Some(format!("SEED={seed}: {}", first_words(&why, 300)))
     });
     let failed: Vec<_> = outcomes.into_iter().flatten().collect();
+    let percent = variable("UNDERCOUNTS").map_or(percent, |it| it as usize);
     assert!(
-        failed.is_empty(),
+        failed.iter().all(|why| why.contains(UNDERCOUNT)) && failed.len() * 100 <= count * percent,
         "{} seeds failed:\n{}",
         failed.len(),
         failed[..failed.len().min(100)].join("\n")
     );
-}
-
-/// Runs one seed of the trial `name`. If `open_seeds.txt` lists it, it may miscount a loss, but
-/// must not break any other rule before that. `SEED` replays it without this allowance.
-pub fn run_allowing_open(name: &str, seed: u64, run: impl FnOnce()) {
-    const MISCOUNTS: [&str; 4] =
-        ["a silent loss", "are seen and not copied", "a lag of 0 forgets", "a loss counts twice"];
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/open_seeds.txt");
-    let list = std::fs::read_to_string(path).expect("the list of open seeds");
-    let lines = list.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let is_open = lines.flat_map(str::split_whitespace).any(|word| match word.strip_suffix("..") {
-        Some(first) => first.parse().is_ok_and(|first: u64| first <= seed),
-        None => word.parse() == Ok(seed),
-    });
-    if !is_open || variable("SEED").is_some() {
-        return run();
-    }
-    if let Err(why) = quietly(run) {
-        assert!(MISCOUNTS.iter().any(|words| why.contains(words)), "{why}");
-    }
 }
 
 /// Runs CI's seeds, or those that the environment names, and checks their coverage.

@@ -35,6 +35,22 @@ struct SightedLog {
     /// In the order of their arrival, without repeats.
     looks: Vec<Look>,
     ended_at: Option<u64>,
+    /// The end in the latest reply about the partition. While that is still the `former_end`, from
+    /// before a purge, a lookup repeats the reply before it and shows nothing of this log.
+    latest_end: Option<u64>,
+    former_end: Option<u64>,
+}
+
+impl SightedLog {
+    /// How many looks are complete if no further request reaches the log from `until` on.
+    fn count_complete(&self, until: Option<u64>) -> usize {
+        let is_late = |look: &Look| until.is_some_and(|until| until < look.at + IDENTIFY_TIME);
+        if self.looks.iter().find(|look| look.end > 0).is_some_and(is_late) {
+            return 0;
+        }
+        let last = self.looks.iter().rposition(|look| look.has_messages || !is_late(look));
+        last.map_or(0, |last| last + 1)
+    }
 }
 
 /// Logs are numbered from 0 in the order in which they began.
@@ -59,9 +75,19 @@ impl Sightings {
         is_believed.then_some(present)
     }
 
-    pub fn handle_new_log(&mut self, now: u64) {
-        self.logs.last_mut().expect("a watched topic").ended_at = Some(now);
-        self.logs.push(SightedLog::default());
+    /// Begins the next log. Only a purge leaves it in the `same_partition`.
+    pub fn handle_new_log(&mut self, now: u64, same_partition: bool) {
+        let ended = self.logs.last_mut().expect("a watched topic");
+        ended.ended_at = Some(now);
+        let former_end = ended.latest_end.filter(|_| same_partition);
+        self.logs.push(SightedLog { former_end, latest_end: former_end, ..SightedLog::default() });
+    }
+
+    /// Drops the looks that are incomplete when the daemon loses sight of upstream.
+    pub fn handle_interruption(&mut self, now: u64) {
+        let Some(log) = self.logs.last_mut() else { return };
+        let complete = log.count_complete(Some(now));
+        log.looks.truncate(complete);
     }
 
     /// Drops the looks from `time` on, which no saved state can have.
@@ -71,13 +97,8 @@ impl Sightings {
 
     /// The complete looks at a log.
     pub fn looks(&self, log: usize) -> &[Look] {
-        let SightedLog { looks, ended_at } = &self.logs[log];
-        let is_late = |look: &Look| ended_at.is_some_and(|end| end < look.at + IDENTIFY_TIME);
-        if looks.iter().find(|look| look.end > 0).is_some_and(is_late) {
-            return &[];
-        }
-        let last = looks.iter().rposition(|look| look.has_messages || !is_late(look));
-        &looks[..last.map_or(0, |last| last + 1)]
+        let log = &self.logs[log];
+        &log.looks[..log.count_complete(log.ended_at)]
     }
 
     /// The highest end of a log that a reply has shown before `time`.
@@ -86,10 +107,9 @@ impl Sightings {
         earlier.map(|look| look.end).max().unwrap_or(0)
     }
 
-    /// Whether a complete look has shown `log` shorter than the `previous` one.
-    pub fn is_shown_shorter(&self, previous: usize, log: usize) -> bool {
-        let old_end = self.seen(previous, u64::MAX);
-        self.looks(log).iter().any(|look| look.end < old_end)
+    /// The end in the latest reply about the partition, whether or not it identifies its log.
+    pub fn latest_end(&self) -> u64 {
+        self.logs.last().and_then(|log| log.latest_end).unwrap_or(0)
     }
 
     fn is_watched(&self, stream: &str, topic: &str) -> bool {
@@ -97,7 +117,12 @@ impl Sightings {
     }
 
     fn record(&mut self, log: usize, look: Look) {
-        let looks = &mut self.logs[log].looks;
+        let SightedLog { looks, latest_end, former_end, .. } = &mut self.logs[log];
+        *latest_end = Some(look.end);
+        former_end.take_if(|end| *end != look.end || look.has_messages);
+        if former_end.is_some() {
+            return;
+        }
         if !looks.iter().any(|it| it.end == look.end && it.has_messages == look.has_messages) {
             looks.push(look);
         }

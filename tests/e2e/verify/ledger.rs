@@ -156,6 +156,23 @@ fn a_cutover_within_the_grace_keeps_a_purged_backlog_of_which_nothing_was_copied
 }
 
 #[test]
+fn a_verification_is_not_complete_while_a_seen_backlog_is_missing_upstream() {
+    let pair = Pair::start();
+    let mut rig = standby(&pair, 30);
+    rig.config = rig.config.clone().source("reset_grace", "1h");
+    let mut daemon = rig.mirror();
+    assert_eq!(daemon.order("/sources/mirror/pause").expect("a reply").0, 200);
+    daemon.wait_for_reason(LIMIT, &rig.topic, 1, "paused");
+    rig.write(&*pair.up, 1, 30..530);
+    eventually(LIMIT, "the backlog", || when(daemon.feed(&rig.topic, 1)?["lag_messages"] == 500));
+    daemon.stop();
+    pair.up.delete_topic(&rig.topic);
+
+    rig.says(&["verify"], 0, &["500 seen by the mirror and missing upstream"]);
+    assert_eq!(rig.json(&["verify"], 0)["complete"], false);
+}
+
+#[test]
 fn a_silent_upstream_is_never_unreachable_with_a_lag_of_0() {
     let pair = Pair::start();
     let mut rig = Rig::new(&pair, 1, 20);

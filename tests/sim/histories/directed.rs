@@ -382,4 +382,7 @@ stories! {
     a_partition_with_a_backlog_is_removed,
     a_partition_is_removed_while_the_daemon_is_down,
     a_backlog_expires_during_a_pause,
+    later_logs_are_purged_and_regrow_while_nothing_is_read,
+    a_log_is_purged_and_regrows_before_its_copy_begins,
+    a_log_is_rewritten_after_a_start_at_its_end,
 }

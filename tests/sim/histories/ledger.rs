@@ -201,8 +201,6 @@ pub fn a_backlog_ends_just_before_a_cutover_or_a_restart(engine: Engine) {
     let endings: [(usize, fn(&mut Trial)); 2] = [(100, Trial::delete), (0, Trial::purge)];
     let interruptions: [fn(&mut Trial); 3] = [Trial::cut_over, Trial::stop, Trial::kill];
     for (copied, end_log) in endings {
-        // A routed mirror sees nothing during a pause, so it can only suspect a loss.
-        let count = if engine == Engine::Plain { 500 } else { u64::from(copied > 0) };
         for interrupt in interruptions {
             let mut trial = with_backlog(setup, copied);
             end_log(&mut trial);
@@ -211,7 +209,7 @@ pub fn a_backlog_ends_just_before_a_cutover_or_a_restart(engine: Engine) {
             interrupt(&mut trial);
             trial.start();
             trial.set_paused(false);
-            assert_reports(&mut trial, count);
+            assert_reports(&mut trial, 500);
             trial.await_balance();
         }
     }
@@ -237,7 +235,7 @@ pub fn a_partition_with_a_backlog_is_removed(engine: Engine) {
             trial.stop();
             trial.start();
         }
-        assert_reports(&mut trial, if engine == Engine::Plain { 500 } else { 1 });
+        assert_reports(&mut trial, 500);
     }
 }
 
@@ -260,4 +258,56 @@ pub fn a_backlog_expires_during_a_pause(engine: Engine) {
         assert_reports(&mut trial, 500);
         trial.finish();
     }
+}
+
+/// No lookup shows a shorter log, so only the first message tells the logs apart.
+pub fn later_logs_are_purged_and_regrow_while_nothing_is_read(engine: Engine) {
+    let holds: [fn(&mut Trial); 3] =
+        [|trial| trial.set_paused(true), Trial::stop_destination, |_| ()];
+    for (is_restarted, hold) in holds.iter().flat_map(|it| [(false, *it), (true, *it)]) {
+        let mut trial = Trial::with_copy(both_policies(engine)[0], 10);
+        hold(&mut trial);
+        trial.run_for(1000);
+        for count in [20, 30, 40] {
+            if is_restarted {
+                trial.stop();
+            }
+            trial.purge();
+            trial.write(count);
+            trial.start();
+            trial.run_for(LOOK);
+        }
+        assert_reports(&mut trial, 50);
+        trial.finish();
+    }
+}
+
+pub fn a_log_is_purged_and_regrows_before_its_copy_begins(engine: Engine) {
+    for is_restarted in [false, true] {
+        let mut trial = Trial::new(Setup::new(engine));
+        trial.write(30);
+        trial.begin_without_destination();
+        trial.run_for(LOOK);
+        if is_restarted {
+            trial.stop();
+        }
+        trial.purge();
+        trial.write(40);
+        trial.finish();
+    }
+}
+
+/// Nothing was copied, so no resume compares a message.
+pub fn a_log_is_rewritten_after_a_start_at_its_end(engine: Engine) {
+    let mut trial = Trial::new(Setup { starts_at_latest: true, ..Setup::new(engine) });
+    trial.producer.repeats_ids = true;
+    trial.write(30);
+    trial.run_for(3000);
+    trial.begin();
+    trial.run_for(LOOK);
+    trial.stop();
+    trial.rewrite(10);
+    trial.write(5);
+    trial.finish();
+    assert_eq!(trial.oracle.backlog().count(), 0, "{:?}", trial.report());
 }

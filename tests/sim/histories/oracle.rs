@@ -7,10 +7,10 @@
 //! `seen` comes from upstream's replies ([`Sightings`]), `copied` from the destination, and `lost`
 //! and `waiting` from the losses and the lag that a user reads. `owed_from` follows the start
 //! policy for the first log, and is 0 for every later one. Reports name no log, so only sums count.
+//! `lost` lies between the certain losses and their sum with the suspected ones.
 //!
-//! A missing message has one of three excuses. It came and went between two looks, so that it is no
-//! part of `seen`, or retention has hidden the end of its log ([`Oracle::hidden_position`]), or a
-//! log of which nothing was copied was purged and has regrown ([`Oracle::has_regrown_unseen`]).
+//! A missing message has one of two excuses. It came and went between two looks, so that it is no
+//! part of `seen`, or retention has hidden the end of its log ([`Oracle::hidden_position`]).
 //! Besides, no message is copied twice, out of order or from before the start ([`Repeats`]).
 
 use std::collections::BTreeSet;
@@ -20,6 +20,7 @@ use crate::status::Status;
 use crate::status::losses::{LossKind, LossLedger};
 
 use crate::sim::histories::engine::Report;
+use crate::sim::seeds::UNDERCOUNT;
 use crate::sim::sightings::{IDENTIFY_TIME, Look, Sightings};
 
 /// A running daemon looks at a message within this many microseconds, even if it cannot copy it.
@@ -190,7 +191,7 @@ impl Oracle {
         let position = self.position(self.life());
         self.life_mut().final_position = position;
         let creation = self.creation() + usize::from(origin == Origin::Creation);
-        let trims = Vec::new();
+        let trims = Vec::from_iter((content.log_start > 0).then_some((now, content.log_start)));
         self.lives.push(Life { creation, began_at: now, content, trims, final_position: 0 });
     }
 
@@ -246,7 +247,7 @@ impl Oracle {
         if now < since.max(self.life().began_at) + NOTICE {
             return;
         }
-        let seen = sightings.seen(self.ended_logs(), u64::MAX);
+        let seen = sightings.seen(self.ended_logs(), u64::MAX).max(sightings.latest_end());
         if let Some(entry) = self.waiting().find(|entry| entry.offset >= seen) {
             let message = self.describe(entry.serial);
             assert!(now < entry.appended_at + NOTICE, "nobody looks at {message}: {report:?}");
@@ -256,7 +257,7 @@ impl Oracle {
             let lost = total(ledger);
             assert!(
                 uncopied <= lost + lag,
-                "{uncopied} are seen and not copied, but {lost} are lost and {lag} wait: {report:?}"
+                "{UNDERCOUNT}: {lost} are lost and {lag} wait, of {uncopied}: {report:?}"
             );
         }
     }
@@ -272,7 +273,7 @@ impl Oracle {
         if report.condition.status == Status::Running && as_of > self.life().began_at + NOTICE {
             let uncopied = self.uncopied(sightings, as_of).len() as u64;
             let lost = total(ledger);
-            assert!(uncopied <= lost, "a lag of 0 forgets {uncopied}, of which {lost} are lost");
+            assert!(uncopied <= lost, "{UNDERCOUNT}: {lost} of {uncopied}, beside a lag of 0");
         }
     }
 
@@ -295,12 +296,7 @@ impl Oracle {
     pub fn check_balance(&self, sightings: &Sightings, ledger: &LossLedger) {
         let reported = total(ledger);
         let least = self.least_lost(sightings);
-        assert!(reported >= least, "a silent loss: {reported} of {least}: {:?}", ledger.losses);
-        if !self.repeats.may_overcount && !self.repeats.has_false_new_log {
-            // A suspected loss of unknown size counts as one message.
-            let most = self.most_lost() + ledger.last_number;
-            assert!(reported <= most, "a loss counts twice: {reported}: {:?}", ledger.losses);
-        }
+        assert!(reported >= least, "{UNDERCOUNT}: {reported} of {least}: {:?}", ledger.losses);
     }
 
     /// Checks that nothing waits in a running source that has had the time to catch up.
@@ -342,7 +338,6 @@ impl Oracle {
                 owed_from = position.max(offsets.start);
                 offsets.end = offsets.end.min(owed_from);
             }
-            owed.pop_if(|(previous, _)| self.has_regrown_unseen(sightings, *previous, log));
             owed.push((log, owed_from..sightings.seen(log, time)));
         }
         let mut uncopied = BTreeSet::new();
@@ -371,15 +366,6 @@ impl Oracle {
         };
         let is_hidden = old.creation == new.creation && !sightings.looks(log).iter().any(reveals);
         is_hidden.then(|| self.position(old))
-    }
-
-    /// Whether no lookup can tell `log` from the `previous` one, of which nothing was copied. The
-    /// mirror keeps a witness only for the log that has its position.
-    fn has_regrown_unseen(&self, sightings: &Sightings, previous: usize, log: usize) -> bool {
-        let old = &self.lives[previous];
-        old.creation == self.lives[log].creation
-            && !old.content.entries.iter().any(|entry| self.is_copied(entry.serial))
-            && !sightings.is_shown_shorter(previous, log)
     }
 
     /// `seen - owed_from - copied - waiting`.

@@ -216,6 +216,7 @@ impl Trial {
         for _ in 0..DRAIN_TIME / 10 {
             if self.sim.daemon.as_ref().is_some_and(|daemon| daemon.control.is_drained()) {
                 self.sim.world.sightings.forget_since(asked_at);
+                self.sim.world.sightings.handle_interruption(asked_at);
                 return self.sim.kill();
             }
             self.sim.run_for(10);
@@ -369,13 +370,9 @@ impl Trial {
                 self.oracle.ended_logs() + self.disguises > 0 || self.oracle.other_losses > 0;
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);
         }
-        // A routed mirror makes no requests unless it can deliver.
-        let is_held_up =
-            is_stopped || !self.sim.world.paused.is_empty() || !self.is_destination_up();
-        let is_blind = self.setup.engine == Engine::Routed && is_held_up;
         let east = &self.sim.world.clusters[EAST];
         let is_healthy = east.failed_nodes().is_empty() && east.nodes.iter().all(|node| node.up);
-        if self.sim.daemon.is_none() || !is_healthy || is_blind {
+        if self.sim.daemon.is_none() || !is_healthy {
             self.interrupt_watching();
         }
         let world = &self.sim.world;

@@ -166,7 +166,7 @@ impl Trial {
     fn begin_log(&mut self, origin: Origin, content: Content) {
         let now = self.sim.world.agenda.wall();
         self.oracle.handle_new_log(origin, content, now);
-        self.sim.world.sightings.handle_new_log(now);
+        self.sim.world.sightings.handle_new_log(now, origin != Origin::Creation);
     }
 
     /// Nothing can be written until [`Trial::create`].
@@ -273,6 +273,7 @@ impl Trial {
         if self.setup.is_cluster {
             self.repair_nodes();
         }
+        self.sim.world.sightings.handle_interruption(self.sim.world.agenda.wall());
         self.sim.away(EAST);
         self.run_for(millis);
         change(self);
@@ -315,6 +316,7 @@ impl Trial {
 
     fn swap_upstream(&mut self, other: &mut Cluster) {
         // A connection that is cut may dial again at once, and must not reach the old servers.
+        self.sim.world.sightings.handle_interruption(self.sim.world.agenda.wall());
         self.sim.away(EAST);
         self.sim.world.sightings.is_disguised ^= true;
         let east = &mut self.sim.world.clusters[EAST];
