@@ -72,6 +72,7 @@ fn perform(args: &CutoverArgs) -> Result<Exit, CommandError> {
         timeout: args.timeout,
         quiet_period: args.quiet_period,
         is_quiet: args.json,
+        acceptance: None,
         connect: &|| SourceHandle::connect(source, &args.config, &args.daemon),
     };
     if args.undo {

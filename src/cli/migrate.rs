@@ -5,9 +5,11 @@ mod display;
 mod text;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::{Args, ValueEnum};
 
 use self::display::TerminalDisplay;
 use super::remote::{DaemonFlags, SourceHandle};
@@ -18,6 +20,7 @@ use crate::ops::exit::CommandError;
 use crate::ops::migrate::directory::{MigrationDir, MigrationSettings, SOURCE};
 use crate::ops::migrate::{MigrationGoal, MigrationRequest, migrate};
 use crate::secret::Secret;
+use crate::status::readiness::ConcernKind;
 
 /// Arguments of `tidegate migrate`.
 #[derive(Debug, Args)]
@@ -35,13 +38,16 @@ pub(super) struct MigrateArgs {
     /// Copy only these topics; * matches any text, and STREAM alone means STREAM/*; repeatable
     #[arg(long, value_name = "STREAM/TOPIC")]
     include: Vec<String>,
-    /// Leave these topics out; repeatable
+    /// Leave these topics out; an empty pattern forgets those of earlier runs; repeatable
     #[arg(long, value_name = "STREAM/TOPIC")]
     exclude: Vec<String>,
     /// Also move the offsets of this standalone consumer, given by name or numeric id; repeatable
     #[arg(long, value_name = "NAME")]
     consumer: Vec<String>,
-    /// Show what would move and what would not; change nothing
+    /// Create the users that the new cluster lacks; each line of the file is user:password
+    #[arg(long, value_name = "FILE")]
+    users: Option<PathBuf>,
+    /// Show what would move and what would differ; change nothing
     #[arg(long)]
     dry_run: bool,
     /// Keep copying and comparing until Ctrl-C
@@ -53,10 +59,11 @@ pub(super) struct MigrateArgs {
     /// Accept the loss of messages that the old cluster removed before they were copied
     #[arg(long)]
     accept_loss: bool,
-    /// Accept this risk: credentials travel in clear text to an address that is not private
-    #[arg(long, value_name = "CODE", value_parser = [clear_text::CODE])]
-    accept_risk: Option<String>,
-    /// Fail if copying makes no progress for this long
+    /// Accept this risk or kind of difference, by the code that the command prints; repeatable
+    #[arg(long, value_name = "CODE", value_parser = risk_codes(), value_delimiter = ',')]
+    #[arg(hide_possible_values = true)]
+    accept_risk: Vec<String>,
+    /// Fail if a step makes no progress for this long
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "2m")]
     timeout: Duration,
     /// How long the old cluster must receive no messages before --finish cuts over
@@ -82,6 +89,7 @@ fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
     }
     let dir = MigrationDir::new(&args.dir)?;
     let config_file = dir.config_file();
+    let is_json = args.json;
     let request = MigrationRequest {
         dir: &dir,
         settings: MigrationSettings {
@@ -90,7 +98,8 @@ fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
             include: args.include.iter().map(|it| split_pattern(it)).collect(),
             exclude: args.exclude.iter().map(|it| split_pattern(it)).collect(),
             consumers: args.consumer.clone(),
-            accepted_risk: args.accept_risk.clone(),
+            users: args.users.clone(),
+            accepted_risk: args.accept_risk.iter().find(|it| *it == clear_text::CODE).cloned(),
         },
         goal: match (args.finish, args.follow) {
             (true, _) => MigrationGoal::Finish,
@@ -99,11 +108,25 @@ fn perform(args: &MigrateArgs) -> Result<Exit, CommandError> {
         },
         is_dry_run: args.dry_run,
         accepts_losses: args.accept_loss,
+        accepted: args.accept_risk.iter().flat_map(|it| ConcernKind::from_str(it, false)).collect(),
         timeout: args.timeout,
         quiet_period: args.quiet_period,
         connect: &|| SourceHandle::connect(SOURCE, &config_file, &DaemonFlags::default()),
+        on_stall: Arc::new(move || end_stalled(is_json)),
     };
-    migrate(&request, &mut TerminalDisplay::new(args.json, &dir))
+    migrate(&request, &mut TerminalDisplay::new(is_json, request.goal, &dir))
+}
+
+fn risk_codes() -> PossibleValuesParser {
+    let kinds = ConcernKind::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    PossibleValuesParser::new(kinds.chain([PossibleValue::new(clear_text::CODE)]))
+}
+
+fn end_stalled(is_json: bool) {
+    let why = "a step has stood still for longer than --timeout, because a cluster answers too \
+               slowly; check both clusters and the network, or raise --timeout, and repeat this \
+               command";
+    std::process::exit(report::fail(is_json, Exit::Peer, why).code().into());
 }
 
 fn connection_string(flag: Option<&str>, variable: &str) -> Option<Secret> {

@@ -1,6 +1,7 @@
 //! Parses a cluster's `connection_string`, which has the syntax of Iggy's SDKs:
 //! `iggy[+tcp]://user:password@host:port[?key=value&…]`. A token can take the place of
-//! `user:password`. Percent escapes are not decoded.
+//! `user:password`. Percent escapes are not decoded. The password reaches from the first `:` to the
+//! last `@`, so it can contain both.
 //!
 //! Errors never quote the string, because after a typing mistake any part of it may be a part of
 //! the password.
@@ -62,8 +63,6 @@ impl TlsWishes {
 }
 
 pub(super) fn parse(text: &str) -> Result<ConnectionString, FindingText> {
-    const USE_KEYS: &str = "a password with '@' or ':' in it needs the keys address, username \
-                            and password, or a personal access token in its place";
     if text.len() > LIMIT || text.contains(char::is_control) {
         let seen = format!("more than {LIMIT} bytes, or a control character");
         return Err(bad(seen, "write it on one line"));
@@ -72,21 +71,18 @@ pub(super) fn parse(text: &str) -> Result<ConnectionString, FindingText> {
         let advice = "begin with iggy+tcp://, and name the TCP port; no other transport is used";
         return Err(bad("another scheme than iggy:// or iggy+tcp://", advice));
     };
-    let (login, server) = match rest.split('@').collect::<Vec<_>>()[..] {
-        [login, server] => (login, server),
-        [_] => return Err(bad("no credentials", "put user:password@ or token@ before the host")),
-        _ => return Err(bad("more than one '@'", USE_KEYS)),
+    let Some((login, server)) = rest.rsplit_once('@') else {
+        return Err(bad("no credentials", "put user:password@ or token@ before the host"));
     };
-    let parts: Vec<&str> = login.split(':').collect();
+    let parts: Vec<&str> = login.splitn(2, ':').collect();
     if let Some(problem) = parts.iter().find_map(|part| credential_problem(part)) {
         return Err(bad(format!("{problem} in the credentials"), "give 1 to 255 bytes for each"));
     }
     let credentials = match parts[..] {
-        [token] => Credentials::Token(token.into()),
         [user, password] => {
             Credentials::Password { username: user.to_owned(), password: password.into() }
         }
-        _ => return Err(bad("more than one ':' in the credentials", USE_KEYS)),
+        _ => Credentials::Token(login.into()),
     };
     let (address, options) = server.split_once('?').unwrap_or((server, ""));
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());

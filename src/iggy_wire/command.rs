@@ -12,7 +12,8 @@ use super::error::WireError;
 use super::grants::Grants;
 use super::management::{Consumer, GroupInfo};
 use super::record::Relay;
-use super::users::{Ids, UserInfo};
+use super::users::{Ids, TokenInfo, UserInfo};
+use crate::secret::Secret;
 use crate::time::UnixMicros;
 
 /// The segment size of a topic that does not report one.
@@ -156,6 +157,10 @@ pub enum Request {
     Grants { user: Arc<str> },
     /// Replaces all permissions of the user.
     SetGrants { user: Arc<str>, grants: Grants },
+    /// Creates an active user. "Exists" is 46.
+    CreateUser { user: Arc<str>, password: Secret, grants: Grants },
+    /// → [`Reply::Tokens`]: the personal access tokens of this session's user.
+    Tokens,
     /// Only a benchmark deletes a stream, and only one that it has created.
     DeleteStream { stream: Arc<str> },
     /// Only a benchmark and `tidegate prune` delete a topic.
@@ -206,6 +211,8 @@ pub enum Reply {
     UserId(u32),
     /// The permissions of a user.
     Grants(Grants),
+    /// Personal access tokens, without their secrets.
+    Tokens(Vec<TokenInfo>),
     /// A body that the caller decodes itself.
     QueryBody(Bytes),
 }

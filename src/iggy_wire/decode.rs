@@ -36,9 +36,9 @@ use super::frame::{
 };
 use super::layout::{Reader, wide};
 use super::management::{
-    self, OP_CREATE_GROUP, OP_DELETE_GROUP, OP_DELETE_OFFSET, OP_DELETE_STREAM, OP_DELETE_TOPIC,
-    OP_JOIN_GROUP, OP_LEAVE_GROUP, OP_SET_GRANTS, OP_STORE_OFFSET, OP_TOPIC_UPDATED,
-    OP_UPDATE_RESOURCE, OP_UPDATE_TOPIC,
+    self, OP_CREATE_GROUP, OP_CREATE_USER, OP_DELETE_GROUP, OP_DELETE_OFFSET, OP_DELETE_STREAM,
+    OP_DELETE_TOPIC, OP_JOIN_GROUP, OP_LEAVE_GROUP, OP_SET_GRANTS, OP_STORE_OFFSET,
+    OP_TOPIC_UPDATED, OP_UPDATE_RESOURCE, OP_UPDATE_TOPIC,
 };
 use super::options::value_text;
 use super::users;
@@ -98,6 +98,8 @@ pub enum Expect {
     OwnUser,
     /// One user with the permissions, or an empty body if there is no such user.
     Grants,
+    /// The access tokens of the session's user.
+    Tokens,
     /// The statistics of the node.
     Stats,
 }
@@ -114,7 +116,7 @@ pub struct Login {
 impl Expect {
     /// The replies to the requests that manage a cluster, for the fuzzer.
     #[cfg(any(test, feature = "fuzz"))]
-    pub(super) const MANAGED: [Expect; 10] = [
+    pub(super) const MANAGED: [Expect; 11] = [
         Expect::Done(OP_STORE_OFFSET),
         Expect::Groups,
         Expect::StoredOffset,
@@ -125,6 +127,7 @@ impl Expect {
         Expect::Users,
         Expect::OwnUser,
         Expect::Grants,
+        Expect::Tokens,
     ];
 
     /// The reply that this request expects.
@@ -162,6 +165,8 @@ impl Expect {
             Request::Users => Expect::Users,
             Request::OwnUser => Expect::OwnUser,
             Request::Grants { .. } => Expect::Grants,
+            Request::Tokens => Expect::Tokens,
+            Request::CreateUser { .. } => Expect::Done(OP_CREATE_USER),
             Request::SetGrants { .. } => Expect::Done(OP_SET_GRANTS),
             Request::DeleteStream { .. } => Expect::Done(OP_DELETE_STREAM),
             Request::DeleteTopic { .. } => Expect::Done(OP_DELETE_TOPIC),
@@ -232,6 +237,7 @@ impl Expect {
             Expect::LoggedOut => "logout",
             Expect::Done(OP_UPDATE_TOPIC) => "update topic",
             Expect::Done(OP_STORE_OFFSET | OP_DELETE_OFFSET) => "store consumer offset",
+            Expect::Done(OP_CREATE_USER) => "create user",
             Expect::Done(OP_SET_GRANTS) => "update permissions",
             Expect::Done(OP_DELETE_STREAM) => "delete stream",
             Expect::Done(OP_DELETE_TOPIC) => "delete topic",
@@ -239,7 +245,7 @@ impl Expect {
             Expect::Groups => "consumer groups",
             Expect::StoredOffset => "consumer offset",
             Expect::FirstOffset => "poll by time",
-
+            Expect::Tokens => "access tokens",
             Expect::Users => "users",
             Expect::Stats => "statistics",
             Expect::OwnUser | Expect::Grants => "user",
@@ -295,6 +301,7 @@ pub(super) fn decode_payload(
         Expect::Users => Reply::Users(users::users(dialect, &body)?),
         Expect::OwnUser => Reply::UserId(users::own_id(&body)?),
         Expect::Grants => Reply::Grants(users::grants(&body)?),
+        Expect::Tokens => Reply::Tokens(users::tokens(&body)?),
         Expect::Stats => Reply::QueryBody(body),
     })
 }

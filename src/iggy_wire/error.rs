@@ -97,9 +97,9 @@ impl ServerError {
         matches!(self.code, 59 | Self::TOO_OLD)
     }
 
-    /// The object to create already exists (1012 stream, 2013 topic, 5004 group).
+    /// The object to create already exists (46 user, 1012 stream, 2013 topic, 5004 group).
     pub fn is_exists(self) -> bool {
-        matches!(self.code, 1012 | 2013 | 5004)
+        matches!(self.code, 46 | 1012 | 2013 | 5004)
     }
 
     /// Stream, topic or partition is not there (20, 1009 to 1010, 2010 to 2011, 3007).

@@ -32,6 +32,7 @@ pub(super) const OP_UPDATE_TOPIC: u8 = 133;
 pub(super) const OP_DELETE_TOPIC: u8 = 134;
 pub(super) const OP_CREATE_GROUP: u8 = 139;
 pub(super) const OP_DELETE_GROUP: u8 = 140;
+pub(super) const OP_CREATE_USER: u8 = 141;
 pub(super) const OP_SET_GRANTS: u8 = 145;
 pub(super) const OP_JOIN_GROUP: u8 = 148;
 pub(super) const OP_LEAVE_GROUP: u8 = 149;
@@ -90,6 +91,7 @@ impl fmt::Display for Consumer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
 pub struct GroupInfo {
+    pub id: u32,
     pub name: String,
     pub members: u32,
     /// The server keeps [`Consumer::External`] offsets too.
@@ -163,6 +165,14 @@ pub(super) fn encode_body(
         Request::Grants { user } => {
             put_name(&mut body, "user name", user)?;
             codes::GET_USER_CODE
+        }
+        Request::Tokens => codes::GET_PERSONAL_ACCESS_TOKENS_CODE,
+        Request::CreateUser { user, password, grants } => {
+            put_short(&mut body, "user name", user, 1)?;
+            put_short(&mut body, "password", password.expose(), 1)?;
+            body.put_u8(super::users::ACTIVE);
+            grants.encode(&mut body);
+            0
         }
         Request::SetGrants { user, grants } => {
             put_name(&mut body, "user name", user)?;
@@ -254,7 +264,8 @@ pub(super) fn groups(dialect: Dialect, payload: &[u8]) -> Result<Reply, WireErro
     let mut rest = Reader::new(payload);
     let mut groups = Vec::new();
     while !rest.rest().is_empty() {
-        rest.array::<8>("group id and partition count")?;
+        let id = rest.u32("group id")?;
+        rest.u32("group partition count")?;
         let members = rest.u32("group member count")?;
         let name = rest.short("group name")?;
         let text = std::str::from_utf8(name).ok().filter(|text| !text.is_empty());
@@ -264,7 +275,7 @@ pub(super) fn groups(dialect: Dialect, payload: &[u8]) -> Result<Reply, WireErro
             expected: "1 to 255 bytes of UTF-8",
         })?;
         let may_be_external = dialect == Dialect::V010;
-        groups.push(GroupInfo { name: text.to_owned(), members, may_be_external });
+        groups.push(GroupInfo { id, name: text.to_owned(), members, may_be_external });
     }
     Ok(Reply::Groups(groups))
 }

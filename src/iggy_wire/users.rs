@@ -2,12 +2,13 @@
 //! and topics by numeric id, so those lists are needed to find their names.
 //!
 //! ```text
+//! tokens    { name:1+n expiry:8 } to the end
 //! users     { id:4 created_at:8 status:1 name:1+n options } to the end
 //! streams   { id:4 … name:1+n options } to the end
 //! topics    count:4 | { id:4 … name:1+n options }
 //! ```
 //!
-//! Each row has one block of options on server 0.9, and two on server 0.10.
+//! Options are one block on server 0.9, and two on server 0.10.
 
 use iggy_binary_protocol::WireDecode;
 use iggy_binary_protocol::responses::streams::GetStreamsResponse;
@@ -18,7 +19,7 @@ use super::error::WireError;
 use super::grants::Grants;
 use super::layout::Reader;
 
-const ACTIVE: u8 = 1;
+pub(super) const ACTIVE: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
@@ -36,6 +37,15 @@ impl UserInfo {
     }
 }
 
+/// A personal access token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenInfo {
+    /// The name that its user has given it.
+    pub name: String,
+    /// In microseconds since the Unix epoch, or 0 for never.
+    pub expires_at: u64,
+}
+
 /// Streams or topics, each with its id.
 pub type Ids = Vec<(u32, String)>;
 
@@ -49,6 +59,16 @@ pub(super) fn users(dialect: Dialect, body: &[u8]) -> Result<Vec<UserInfo>, Wire
         users.push(UserInfo { id, is_active, name: name_and_options(dialect, &mut rest)? });
     }
     Ok(users)
+}
+
+pub(super) fn tokens(body: &[u8]) -> Result<Vec<TokenInfo>, WireError> {
+    let mut rest = Reader::new(body);
+    let mut tokens = Vec::new();
+    while !rest.rest().is_empty() {
+        let name = String::from_utf8_lossy(rest.short("token name")?).into_owned();
+        tokens.push(TokenInfo { name, expires_at: rest.u64("token expiry")? });
+    }
+    Ok(tokens)
 }
 
 /// The reply for a user that does not exist is empty.

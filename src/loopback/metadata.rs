@@ -110,6 +110,10 @@ impl Core {
             Operation::DeleteConsumerGroup => self.delete_group(&decode(body)?),
             Operation::JoinConsumerGroup => self.join_group(&decode(body)?, call),
             Operation::LeaveConsumerGroup => self.leave_group(&decode(body)?, call),
+            Operation::CreateUser => {
+                self.create_user(call, decode(body)?)?;
+                Ok(result(0))
+            }
             Operation::UpdatePermissions => {
                 self.update_permissions(call, decode(body)?)?;
                 Ok(result(0))

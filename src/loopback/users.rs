@@ -3,7 +3,7 @@
 //! read the statistics and the list of clients.
 
 use bytes::Bytes;
-use iggy_binary_protocol::requests::users::UpdatePermissionsRequest;
+use iggy_binary_protocol::requests::users::{CreateUserRequest, UpdatePermissionsRequest};
 use iggy_binary_protocol::responses::users::UserResponse;
 use iggy_binary_protocol::{
     Operation, WireConsumer, WireDecode, WireEncode, WireGlobalPermissions, WireIdentifier,
@@ -20,6 +20,7 @@ use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
 use crate::iggy_wire::management::OP_UPDATE_RESOURCE;
 
 const USER_NOT_FOUND: u32 = 20;
+const USER_EXISTS: u32 = 46;
 const CANNOT_CHANGE_PERMISSIONS: u32 = 49;
 
 impl Core {
@@ -106,6 +107,17 @@ impl Core {
             None => reply.extend([0; 4]),
         }
         Ok(Some(reply.into()))
+    }
+
+    pub(super) fn create_user(&mut self, call: &Call, new: CreateUserRequest) -> Result<(), u32> {
+        self.require(call, |it| it.manage_users)?;
+        let users = &mut self.settings.users;
+        if users.iter().any(|(name, _)| name == new.username.as_str()) {
+            return Err(USER_EXISTS);
+        }
+        self.grants.insert(users.len() as u32, Grants(new.permissions));
+        users.push((new.username.to_string(), new.password));
+        Ok(())
     }
 
     /// Server 0.9 takes any id, and 0.10 only those in use.

@@ -19,13 +19,17 @@ pub(crate) enum ConsumerRestart {
     MessagesMissing,
 }
 
+/// Whether some messages of a partition have other offsets in the copy.
+pub(super) fn is_shifted(copy: &FeedState) -> bool {
+    copy.deltas.iter().any(|piece| piece.delta != 0)
+}
+
 impl ConsumerRestart {
     /// `is_complete` says that the copies are known to have all of upstream's messages.
     pub fn of(copies: &[FeedState], is_complete: bool) -> Self {
-        let is_shifted = |copy: &&FeedState| copy.deltas.iter().any(|piece| piece.delta != 0);
         if let Some(copy) = copies.iter().find(|copy| copy.upstream != copy.downstream) {
             Self::NamesDiffer(format!("{} is {}", copy.upstream, copy.downstream))
-        } else if let Some(copy) = copies.iter().find(is_shifted) {
+        } else if let Some(copy) = copies.iter().find(|copy| is_shifted(copy)) {
             Self::OffsetsDiffer(format!("{} partition {}", copy.downstream, copy.partition))
         } else if is_complete {
             Self::Unneeded

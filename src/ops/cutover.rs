@@ -30,6 +30,7 @@ use self::mirror::{LocalMirror, Mirror};
 use self::summary::{CutoverObstacle, CutoverSummary, LastOffsetSync, Missing, few};
 use self::topics::CutoverScope;
 use super::clusters::MirrorConnections;
+use super::differences::{Acceptance, ClusterComparison};
 use super::exit::{CommandFailure, Exit};
 use super::running_source::ConnectToDaemon;
 use super::state::shared_source::EtcdSource;
@@ -38,7 +39,7 @@ use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{old_copies, readiness, text};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::mirror::offsets::Rules;
-use crate::control::mirror::readiness::Names;
+use crate::control::mirror::readiness::{Mode, Names};
 use crate::daemon::last_seen::LastSeen;
 use crate::daemon::left_out::{self, LeftOut};
 use crate::iggy_client::admin::{AdminError, AdminErrorCause, ClusterAdmin};
@@ -68,6 +69,8 @@ pub(crate) struct CutoverRequest<'a> {
     pub quiet_period: Duration,
     /// No progress is shown.
     pub is_quiet: bool,
+    /// Set if a difference between the clusters is an obstacle unless it is accepted.
+    pub acceptance: Option<&'a Acceptance>,
     pub connect: ConnectToDaemon<'a>,
 }
 
@@ -491,11 +494,20 @@ impl Cutover<'_> {
             let rewinds = self.args.rewind_groups;
             let rules =
                 Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
-            let source = (self.source, &self.names);
-            let (readiness, offsets) = self.connections.run(async |both| {
-                readiness::examine(config, both, source, (&plan.topics, entries), rules).await
-            });
-            self.summary.readiness = readiness;
+            let comparison = ClusterComparison {
+                config,
+                source: self.source,
+                names: &self.names,
+                topics: &plan.topics,
+                entries: entries.collect(),
+            };
+            let mode = if is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
+            let (readiness, offsets) =
+                self.connections.run(async |both| comparison.run(both, rules, mode).await);
+            self.summary.readiness = match self.args.acceptance {
+                Some(acceptance) => acceptance.judge(readiness),
+                None => readiness,
+            };
             self.summary.offsets = Some(LastOffsetSync(offsets));
         }
         match self.take_inventory()? {

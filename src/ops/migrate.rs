@@ -1,8 +1,8 @@
 //! `tidegate migrate`: moves a cluster to a new one in passes, as rsync moves a directory.
 //!
 //! ```text
-//! plan ─▶ copy ─▶ compare ─▶ with --finish: cut over
-//!           ▲────────┘ with --follow
+//! plan ─▶ create users ─▶ copy ─▶ compare ─▶ with --finish: cut over
+//!                           ▲────────┘ with --follow
 //! ```
 //!
 //! Each step is the work of another command, so nothing here decides about a message. The daemon
@@ -13,8 +13,13 @@
 pub(crate) mod copy;
 mod daemon;
 pub(crate) mod directory;
+mod messages;
+mod occupied;
 pub(crate) mod preview;
 pub(crate) mod summary;
+pub(crate) mod users;
+pub(crate) mod watchdog;
+mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,27 +29,33 @@ use indicatif::ProgressBar;
 use self::copy::{BacklogCopy, CopyProgress};
 use self::daemon::ChildDaemon;
 use self::directory::{MigrationDir, MigrationSettings, SOURCE};
+use self::messages::MessageComparison;
 use self::preview::MigrationPreview;
 use self::summary::PassSummary;
+use self::users::Passwords;
+use self::watchdog::{OnStall, Watchdog};
+use self::wording::reword;
 use super::clusters::MirrorConnections;
 use super::cutover::summary::few;
 use super::cutover::{self, CutoverRequest};
 use super::exit::{CommandError, CommandFailure, Exit};
 use super::running_source::{ConnectToDaemon, RunningSource};
-use super::verify::compared_ends::ComparedEnds;
-use super::verify::{self, SavedEntries, VerifyRequest, VerifyScope, VerifyStart};
-use super::{readiness, topics};
+use super::topics;
+use super::verify::{self, SavedEntries};
 use crate::config::Config;
 use crate::control::losses;
-use crate::control::mirror::offsets::{Report, Rules};
+use crate::control::mirror::offsets::Report;
+use crate::control::mirror::readiness::Mode;
+use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
 use crate::status::losses::LedgerChange;
+use crate::status::readiness::{ConcernKind, CutoverReadiness};
 
 /// The pause between two passes of `--follow`.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(5);
 
-/// Follows the remedies of other commands, which expect a daemon that keeps running.
-const REPEAT: &str = "Repeat this command to continue, also where a remedy says to run, reload or \
-                      restart the daemon.";
+/// How much longer than `--timeout` the watchdog waits. A copy that stands still ends by itself
+/// before that, and can tell the cause.
+const WATCHDOG_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MigrationGoal {
@@ -61,15 +72,26 @@ pub(crate) struct MigrationRequest<'a> {
     pub goal: MigrationGoal,
     pub is_dry_run: bool,
     pub accepts_losses: bool,
-    /// How long the copy may stand still.
+    /// The kinds of differences with which the clients may move.
+    pub accepted: BTreeSet<ConcernKind>,
+    /// How long a step may stand still.
     pub timeout: Duration,
     pub quiet_period: Duration,
     pub connect: ConnectToDaemon<'a>,
+    pub on_stall: OnStall,
+}
+
+impl MigrationRequest<'_> {
+    fn start_watchdog(&self) -> Watchdog {
+        let limit = self.timeout.saturating_add(self.quiet_period).saturating_add(WATCHDOG_GRACE);
+        Watchdog::start(limit, self.on_stall.clone())
+    }
 }
 
 /// Shows a migration while it runs. The command line implements this with the terminal.
 pub(crate) trait MigrationDisplay {
-    fn show_preview(&mut self, preview: &MigrationPreview);
+    /// `remembered` has the options that come from an earlier run.
+    fn show_preview(&mut self, preview: &MigrationPreview, remembered: &[String]);
 
     /// Says what the command is waiting for.
     fn show_step(&mut self, step: &str);
@@ -95,36 +117,43 @@ pub(crate) fn migrate(
         let why = "is finished, so nothing is copied any more; for a new one, name another --dir";
         return Err((Exit::Usage, format!("the migration in {dir} {why}")).into());
     }
-    let lock = if request.is_dry_run { None } else { dir.lock_if_present(display)? };
+    let passwords = file.users.as_deref().map(Passwords::read).transpose()?.unwrap_or_default();
+    let mut lock = if request.is_dry_run { None } else { dir.lock_if_present(display)? };
     let mut connections = MirrorConnections::new(config, directory::mirror(config)?)
         .map_err(|error| (Exit::Peer, error.to_string()))?;
-    let trusts_daemon = !request.is_dry_run && !is_cut_over;
-    let preview = MigrationPreview::ask(config, &mut connections, trusts_daemon)?;
-    display.show_preview(&preview);
-    let mut summary = PassSummary::new(request);
-    if !preview.refusals.is_empty() {
-        summary.failure = Some((Exit::Findings, preview.refusals.join("\n")));
-        if !request.is_dry_run {
-            // The remedies name the configuration file.
-            dir.save(&file, lock)?;
+    let mut ask = || {
+        let preview = MigrationPreview::ask(request, config, &mut connections, &passwords);
+        preview.map_err(|(exit, why)| (exit, reword(config, &why)))
+    };
+    let mut preview = ask()?;
+    if preview.refusals.is_empty() && !request.is_dry_run {
+        lock = Some(dir.save(&file, lock)?);
+        if !preview.to_adopt.is_empty() {
+            display.show_step("finding the ends of the copies that the new cluster already has");
+            occupied::adopt(config, &preview.to_adopt)?;
+            preview = ask()?;
         }
-    } else if request.is_dry_run && request.goal == MigrationGoal::Finish {
-        let why = "--finish would refuse, for the reasons that are listed above".to_owned();
-        summary.failure = (!preview.obstacles.is_empty()).then_some((Exit::Findings, why));
-    } else if !request.is_dry_run {
-        let _lock = dir.save(&file, lock)?;
-        let mut migration = Migration { request, config, connections, preview: &preview, display };
-        if request.accepts_losses {
-            // A loss that this run finds is one that the operator has not seen.
-            summary.accepted_through = losses::read(&config.daemon.state_dir, SOURCE).last_number;
-        }
-        let outcome = match is_cut_over {
-            true => migration.take_stock(&mut summary).and_then(|()| migration.require_no_news()),
-            false => migration.copy_and_compare(&mut summary),
-        };
-        summary.failure = outcome.and_then(|()| migration.finish(&mut summary)).err();
     }
+    display.show_preview(&preview, &file.remembered);
+    let mut summary = PassSummary::new(request, &preview);
+    let outcome = if !preview.refusals.is_empty() {
+        Err((Exit::Findings, preview.refusals.join("\n")))
+    } else if !request.is_dry_run {
+        let watchdog = &match request.goal {
+            // Following waits through every outage.
+            MigrationGoal::Follow => Watchdog::start(Duration::MAX, request.on_stall.clone()),
+            _ => request.start_watchdog(),
+        };
+        let preview = &preview;
+        Migration { request, config, connections, preview, display, watchdog }.run(&mut summary)
+    } else if request.goal == MigrationGoal::Finish {
+        summary.require_no_obstacle()
+    } else {
+        Ok(())
+    };
+    summary.end(config, outcome);
     display.show_summary(&preview, &summary);
+    drop(lock);
     Ok(summary.exit())
 }
 
@@ -134,38 +163,58 @@ struct Migration<'a> {
     connections: MirrorConnections,
     preview: &'a MigrationPreview,
     display: &'a mut dyn MigrationDisplay,
+    watchdog: &'a Watchdog,
 }
 
 impl Migration<'_> {
+    fn run(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
+        let dir = self.request.dir;
+        if self.request.accepts_losses {
+            // A loss that this run finds is one that the operator has not seen.
+            let ledger = losses::read(&self.config.daemon.state_dir, SOURCE);
+            summary.accepted_through = ledger.last_number;
+        }
+        self.preview.users.create_missing(&mut self.connections, self.watchdog)?;
+        if dir.is_cut_over()? {
+            let (differences, offsets) = self.compare_clusters(Mode::NewUsers)?;
+            summary.differences = preview::lasting(differences);
+            if !self.reopen_for_news(offsets)? {
+                self.take_stock(summary)?;
+                return self.finish(summary);
+            }
+        }
+        self.copy_and_compare(summary)?;
+        self.finish(summary)
+    }
+
     /// Makes one pass. With `--follow`, it makes passes until one needs the operator.
     fn copy_and_compare(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
         let dir = self.request.dir;
-        // The daemon must not copy a partition anew while the record says that it was compared.
-        let (_, saved) = verify::read_state(self.config, SOURCE)?;
         let mut earlier_messages = self.sent_messages()?;
-        let mut compared = ComparedEnds::read(&dir.compared_file()).valid_for(&saved);
-        compared.write(&dir.compared_file())?;
+        let mut comparison = MessageComparison::resume(self.config, dir)?;
         dir.end_pause()?;
 
         let started = Instant::now();
         let (daemon, source) = ChildDaemon::start(dir, self.request.connect)?;
         let mut daemon = Some(daemon);
-        let mut outcome = self.copy(&*source, started, summary);
+        let mut outcome =
+            comparison.beside(self.watchdog, || self.copy(&*source, started, summary));
         if self.request.goal != MigrationGoal::Follow {
             outcome = outcome.and(daemon.take().map_or(Ok(()), ChildDaemon::stop));
         }
         loop {
-            outcome = outcome.and_then(|()| self.compare(&mut compared, summary));
+            outcome = outcome.and_then(|()| self.compare(&mut comparison, summary));
+            summary.compared = std::mem::take(&mut comparison.found);
             self.take_stock(summary)?;
             let sent_messages = self.sent_messages()?;
             summary.copied_messages = sent_messages.saturating_sub(earlier_messages);
             // An outage ends by itself, but only the operator can mend any other failure.
             let can_go_on = matches!(outcome, Ok(()) | Err((Exit::Peer, _)));
             let Some(daemon) = daemon.as_mut().filter(|_| can_go_on) else { return outcome };
-            summary.failure = outcome.err();
+            summary.end(self.config, outcome);
             self.display.show_summary(self.preview, summary);
             earlier_messages = sent_messages;
-            *summary = PassSummary::new(self.request);
+            *summary = PassSummary::new(self.request, self.preview);
             std::thread::sleep(FOLLOW_PAUSE);
             daemon.require_running()?;
             outcome = self.copy(&*source, Instant::now(), summary);
@@ -181,72 +230,38 @@ impl Migration<'_> {
     ) -> Result<(), CommandFailure> {
         let MigrationRequest { timeout, .. } = *self.request;
         let topics = &self.preview.plan.topics;
-        let copy = BacklogCopy { config: self.config, topics, source, timeout };
+        let copy =
+            BacklogCopy { config: self.config, topics, source, timeout, watchdog: self.watchdog };
         copy.wait(&mut self.connections, self.display)?;
         summary.copy_time = started.elapsed();
+        self.display.show_step("comparing the new messages with their copies");
+        self.watchdog.note_progress();
         Ok(())
     }
 
-    /// Compares the messages that no earlier pass has compared, and adds them to `compared`.
+    /// Compares the messages that are not compared yet.
     fn compare(
         &mut self,
-        compared: &mut ComparedEnds,
+        comparison: &mut MessageComparison<'_>,
         summary: &mut PassSummary,
     ) -> Result<(), CommandFailure> {
-        let (_, saved) = verify::read_state(self.config, SOURCE)?;
-        if saved.is_empty() {
-            return Ok(());
-        }
-        let request = VerifyRequest {
-            source: Some(SOURCE),
-            topic: None,
-            scope: VerifyScope { start: VerifyStart::After(compared), share: 1.0 },
-            daemon_status: &|_| None,
-        };
-        let all = verify::verify_all(self.config, &request, || self.display.begin_comparison());
-        for verified in all.map_err(|why| (Exit::Usage, why))? {
-            summary.compared = compared.add(&saved, &verified);
-            compared.write(&self.request.dir.compared_file())?;
-            if verified.exit() != Exit::Ok {
-                return Err((verified.exit(), verified.text()));
-            }
-        }
-        self.add_warnings(summary)
-    }
-
-    fn add_warnings(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
-        let offsets = self.compare_offsets()?;
+        comparison.round(|| self.watchdog.watch(self.display.begin_comparison()))?;
         // A comparison begins where the last one ended, so it can miss what retention has removed.
-        if offsets.has_shorter_copy {
+        if self.compare_clusters(Mode::Dry)?.1.has_shorter_copy {
             let why = "the retention of the new cluster has already removed old messages that the \
                        old cluster still holds; `tidegate topics` shows each topic's limits";
             summary.warnings.push(why.to_owned());
         }
-        let named = &self.config.mirrors[0].standalone_consumers;
-        for consumer in Rules::default().with_standalone(named).standalone {
-            if offsets.problems.is_empty()
-                && !offsets.groups.iter().any(|it| it.consumer == consumer)
-            {
-                let why = "has no offset on the old cluster; check the name given to --consumer";
-                summary.warnings.push(format!("{consumer} {why}"));
-            }
-        }
         Ok(())
     }
 
-    /// Finds out what a sync of the consumer offsets would do.
-    fn compare_offsets(&mut self) -> Result<Report, CommandFailure> {
-        let config = self.config;
-        let mirror = directory::mirror(config)?;
+    fn compare_clusters(
+        &mut self,
+        mode: Mode<'_>,
+    ) -> Result<(CutoverReadiness, Report), CommandFailure> {
+        self.watchdog.note_progress();
         let saved = self.selected_entries()?;
-        let topics = Vec::from_iter(saved.keys().cloned());
-        let copies = (&topics[..], saved.values().flat_map(BTreeMap::values));
-        let source = (mirror, &readiness::names(mirror));
-        let rules = Rules { is_dry: true, ..Rules::default() };
-        let examined = self
-            .connections
-            .run(async |both| readiness::examine(config, both, source, copies, rules).await);
-        Ok(examined.1)
+        self.preview.compare(self.config, &mut self.connections, &saved, mode)
     }
 
     /// The mirror's own count, which also grows while it appends a log that has begun anew.
@@ -264,26 +279,46 @@ impl Migration<'_> {
         Ok(saved)
     }
 
-    /// Fails if the old cluster has messages or consumer offsets that the cutover has not moved.
-    fn require_no_news(&mut self) -> Result<(), CommandFailure> {
+    /// Undoes the cutover if the old cluster has messages or consumer offsets that it has not
+    /// moved, and returns whether it did. Fails if it is too late for that.
+    fn reopen_for_news(&mut self, offsets: Report) -> Result<bool, CommandFailure> {
         let now = copy::take_inventory(self.config, &mut self.connections)?;
-        let late =
-            now.behind(&now).filter(|(_, log)| log.has_messages).map(|((topic, id), log)| {
-                format!("{topic} partition {id} from offset {}", log.position.unwrap_or(0))
-            });
-        let mut late = Vec::from_iter(late);
-        let groups = self.compare_offsets()?.groups.into_iter().filter(|it| !it.moves.is_empty());
+        let behind = now.behind(&now).filter(|(_, log)| log.has_messages || log.position.is_none());
+        let mut late = Vec::from_iter(behind.map(|((topic, id), log)| {
+            format!("{topic} partition {id} from offset {}", log.position.unwrap_or(0))
+        }));
+        let groups = offsets.groups.into_iter().filter(|it| !it.moves.is_empty());
         late.extend(groups.map(|group| format!("the offsets of {}", group.name())));
         if late.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
-        let why = format!(
-            "the cutover is over, and has not moved this: {}\n{} Otherwise, `tidegate tail` can \
-             save late messages.",
-            few(&late),
-            self.request.dir.how_to_finish_again()
-        );
-        Err((Exit::Findings, why))
+        if self.has_client_written()? {
+            let why = format!(
+                "the finish has not moved this: {}\nClients have written to the new cluster since, \
+                 so nothing more is copied. In {}, `tidegate tail old STREAM/TOPIC` can save late \
+                 messages.",
+                few(&late),
+                self.request.dir
+            );
+            return Err((Exit::Findings, why));
+        }
+        self.request.dir.undo_cutover().map(|()| true)
+    }
+
+    /// Whether some partition of the new cluster has messages after its copy.
+    fn has_client_written(&mut self) -> Result<bool, CommandFailure> {
+        let saved = self.selected_entries()?;
+        let written = self.connections.run(async |both| {
+            try_side_by_side(&saved, async |(topic, entries)| {
+                let copy = both.down.topic(&topic.downstream).await?;
+                Ok(copy.iter().flat_map(|it| &it.partitions).any(|row| {
+                    let end = entries.get(&row.id).and_then(|it| it.map().downstream(it.position));
+                    row.end() > end.unwrap_or(0)
+                }))
+            })
+            .await
+        });
+        Ok(written.map_err(|error| (Exit::Peer, error.to_string()))?.contains(&true))
     }
 
     /// Records what has moved so far, and what is lost.
@@ -308,6 +343,7 @@ impl Migration<'_> {
             return Ok(());
         }
         self.display.show_step("checking that no client writes to the old cluster");
+        self.watchdog.note_progress();
         let request = CutoverRequest {
             source: SOURCE.to_owned(),
             topic: Vec::new(),
@@ -318,6 +354,7 @@ impl Migration<'_> {
             timeout: None,
             quiet_period: self.request.quiet_period,
             is_quiet: true,
+            acceptance: Some(&self.preview.acceptance),
             connect: self.request.connect,
         };
         summary.add_cutover(cutover::cut_over(self.config, &request)?)

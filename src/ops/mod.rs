@@ -13,6 +13,7 @@ pub(crate) mod clusters;
 pub(crate) mod consumer_restart;
 pub(crate) mod cutover;
 pub(crate) mod dead_letters;
+pub(crate) mod differences;
 pub(crate) mod exit;
 pub(crate) mod failback;
 pub(crate) mod finding;

@@ -10,6 +10,7 @@ use super::state::saved::SavedState;
 use super::statedir::{self, StateDirError};
 use crate::config::{Config, MirrorPlan, Partitions};
 use crate::control::mirror::offsets::Rules;
+use crate::control::mirror::readiness::Mode;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 use crate::status::readiness::CutoverReadiness;
@@ -48,7 +49,7 @@ pub(crate) fn plan(
 }
 
 /// The plan of one mirror. `running` says that a daemon holds the state `files`.
-pub(crate) fn plan_mirror(
+fn plan_mirror(
     config: &Config,
     source: &MirrorPlan,
     connections: &mut MirrorConnections,
@@ -64,7 +65,8 @@ pub(crate) fn plan_mirror(
         let topics = (&dry_run.selected.plan.topics[..], entries.iter());
         let source = (source, &readiness::names(source));
         let rules = Rules { is_dry: true, ..Rules::default() };
-        let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
+        let (readiness, _) =
+            readiness::examine(config, clusters, source, topics, rules, Mode::Dry).await;
         Ok((dry_run, Some(readiness)))
     })
 }

@@ -1,6 +1,6 @@
 //! Reports whether the clients of a mirror's upstream could move to its destination, for `plan` and
-//! `cutover`. Consumer offsets and grants are synced as far as the given rules allow, and whatever
-//! still differs is reported.
+//! `cutover`. Consumer offsets and grants are synced as far as the given rules and mode allow, and
+//! whatever still differs is reported.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ pub(crate) async fn examine<'a>(
     (source, names): (&MirrorPlan, &Names),
     (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
     rules: Rules,
+    mode: Mode<'_>,
 ) -> (CutoverReadiness, Report) {
     let mut copies = Copies::saved(entries);
     copies.restrict_to(topics);
@@ -33,7 +34,6 @@ pub(crate) async fn examine<'a>(
     let others: Vec<Names> =
         others.filter(|it| it.to.key == source.to.key).map(|it| self::names(it)).collect();
     let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
-    let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
     let check = Check { plan: source, names, others: &others, moving: Some(&moving), mode };
     let rules = Rules { follows: source.follows_history(), ..rules };
     let rules = rules.with_standalone(&source.standalone_consumers);

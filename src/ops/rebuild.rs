@@ -392,7 +392,7 @@ pub(crate) fn check_files(files: &[FoundFile], args: &RebuildRequest) -> Result<
 
 /// Returns the files with `entries` replaced. Each entry goes into the file that holds its feed's
 /// newest entry, or for a new feed into the file of the shard that will run it.
-fn rewrite(
+pub(crate) fn rewrite(
     source: &SourceKey,
     files: &[FoundFile],
     saved: &[FeedState],

@@ -44,11 +44,16 @@ impl<'a> Pauses<'a> {
         self.exists(&CUTOVER.path(self.dir, source))
     }
 
-    /// Only a failback or an operator removes this marker.
+    /// Only a failback, a migration or an operator removes this marker.
     pub fn set_cut_over(self, source: &str, failback: Option<&Direction>) -> io::Result<()> {
         let marker = CUTOVER.path(self.dir, source);
         self.mark(&marker)?;
         failback.map_or(Ok(()), |direction| replace(&marker, &direction.encode()))
+    }
+
+    /// Lets a source that was cut over copy again, in the same direction.
+    pub fn undo_cutover(self, source: &str) -> io::Result<()> {
+        self.unmark(&CUTOVER.path(self.dir, source))
     }
 
     /// Ends the pause and the cutover. One rename removes the marker and saves its direction, so

@@ -1,46 +1,90 @@
 //! Whether the clients of a mirror's upstream can move to its destination. `plan`, status and
 //! `cutover` show the same report.
 
+use std::collections::BTreeSet;
+use std::fmt;
+
+use clap::ValueEnum;
 use serde::Serialize;
 
 /// The most names in one detail, and the most entries of one kind in status.
 const MOST_NAMED: usize = 20;
 
-/// The kinds of entries. Their names are part of the JSON output.
-pub(crate) mod kind {
-    pub const OFFSETS: &str = "offsets";
-    pub const OFFSETS_UNCHECKED: &str = "offsets_unchecked";
-    pub const GROUP_AHEAD: &str = "group_ahead";
-    pub const GROUPS_BEHIND: &str = "groups_behind";
-    pub const GROUP_ONLY_AT_DESTINATION: &str = "group_only_at_destination";
-    pub const OLD_MESSAGES_SKIPPED: &str = "old_messages_skipped";
-    pub const UNREAD_MISSING: &str = "unread_missing";
-    pub const COPIES_DROPPED: &str = "copies_dropped";
-    pub const STANDALONE_CONSUMERS: &str = "standalone_consumers";
-    pub const PARTITION_COUNT: &str = "partition_count";
-    pub const PERMISSIONS: &str = "permissions";
-    pub const PERMISSIONS_UNCHECKED: &str = "permissions_unchecked";
-    pub const USERS_MISSING: &str = "users_missing";
-    pub const USERS_ONLY_AT_DESTINATION: &str = "users_only_at_destination";
-    pub const STREAMS_MISSING: &str = "streams_missing";
-    pub const CHECK_FAILED: &str = "check_failed";
+/// The kinds of entries. Their codes are part of the JSON output, and `tidegate migrate` takes them
+/// after `--accept-risk`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub(crate) enum ConcernKind {
+    #[value(skip)]
+    CheckFailed,
+    ConsumerUnknown,
+    CopiesDropped,
+    DestinationInUse,
+    GroupAhead,
+    GroupOnlyAtDestination,
+    GroupsBehind,
+    IdsDiffer,
+    Offsets,
+    OffsetsShift,
+    #[value(skip)]
+    OffsetsUnchecked,
+    OldMessagesSkipped,
+    OptionsDiffer,
+    PartitionCount,
+    PasswordDiffers,
+    Permissions,
+    PermissionsUnchecked,
+    #[value(skip)]
+    StandaloneConsumers,
+    StreamsMissing,
+    TokensMissing,
+    TopicsLeftBehind,
+    TopicsUnchecked,
+    UnreadMissing,
+    UsersMissing,
+    UsersOnlyAtDestination,
+}
+
+impl fmt::Display for ConcernKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct CutoverConcern {
-    pub kind: &'static str,
+    pub kind: ConcernKind,
     /// What was seen, and what to do.
     pub detail: String,
+    /// The detail without its remedy, for a command that has remedies of its own.
+    #[serde(skip)]
+    pub seen: String,
     /// How many consumer groups an `offsets` entry is about. Without it, the entry only says that
     /// a cluster or a topic cannot be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     groups: Option<usize>,
     /// What the entry is about, if its detail has values that change between checks.
     #[serde(skip)]
-    subject: Option<String>,
+    pub subject: Option<String>,
 }
 
 impl CutoverConcern {
+    fn new(kind: ConcernKind, seen: String) -> CutoverConcern {
+        CutoverConcern { kind, detail: seen.clone(), seen, groups: None, subject: None }
+    }
+
+    /// Adds the remedy to the detail.
+    pub fn advise(&mut self, remedy: &str) {
+        self.detail = format!("{}: {remedy}", self.seen);
+    }
+
+    /// Whether a cluster could not be read, so that the differences are unknown.
+    pub fn is_failure(&self) -> bool {
+        self.kind == ConcernKind::CheckFailed
+            || (self.kind == ConcernKind::Offsets && self.groups.is_none())
+    }
+
     fn is_about_the_same(&self, other: &CutoverConcern) -> bool {
         let [one, two] = [self, other].map(|it| it.subject.as_ref().unwrap_or(&it.detail));
         self.kind == other.kind && one == two
@@ -55,8 +99,13 @@ pub(crate) struct CutoverReadiness {
 }
 
 impl CutoverReadiness {
-    pub fn add(&mut self, is_obstacle: bool, kind: &'static str, detail: String) {
-        self.list(is_obstacle).push(CutoverConcern { kind, detail, groups: None, subject: None });
+    pub fn add(
+        &mut self,
+        is_obstacle: bool,
+        kind: ConcernKind,
+        seen: String,
+    ) -> &mut CutoverConcern {
+        self.list(is_obstacle).push_mut(CutoverConcern::new(kind, seen))
     }
 
     /// Adds an obstacle or a warning about `subject`. The subject identifies the entry, so it does
@@ -64,31 +113,30 @@ impl CutoverReadiness {
     pub fn add_about(
         &mut self,
         is_obstacle: bool,
-        kind: &'static str,
+        kind: ConcernKind,
         subject: String,
-        detail: String,
-    ) {
-        self.list(is_obstacle).push(CutoverConcern {
-            kind,
-            detail,
-            groups: None,
-            subject: Some(subject),
-        });
+        seen: String,
+    ) -> &mut CutoverConcern {
+        let concern = self.add(is_obstacle, kind, seen);
+        concern.subject = Some(subject);
+        concern
     }
 
     fn list(&mut self, is_obstacle: bool) -> &mut Vec<CutoverConcern> {
         if is_obstacle { &mut self.obstacles } else { &mut self.warnings }
     }
 
-    pub fn obstacle(&mut self, kind: &'static str, detail: String) {
+    pub fn obstacle(&mut self, kind: ConcernKind, detail: String) {
         self.add(true, kind, detail);
     }
 
-    pub fn offsets_obstacle(&mut self, groups: Option<usize>, detail: String) {
-        self.obstacles.push(CutoverConcern { kind: kind::OFFSETS, detail, groups, subject: None });
+    pub fn offsets_obstacle(&mut self, groups: Option<usize>, seen: String) -> &mut CutoverConcern {
+        let concern = self.add(true, ConcernKind::Offsets, seen);
+        concern.groups = groups;
+        concern
     }
 
-    pub fn warn(&mut self, kind: &'static str, detail: String) {
+    pub fn warn(&mut self, kind: ConcernKind, detail: String) {
         self.add(false, kind, detail);
     }
 
@@ -103,6 +151,23 @@ impl CutoverReadiness {
         obstacles.chain(self.warnings.iter().map(|it| (false, it)))
     }
 
+    pub fn retain(&mut self, is_kept: impl Fn(&CutoverConcern) -> bool) {
+        self.obstacles.retain(&is_kept);
+        self.warnings.retain(&is_kept);
+    }
+
+    /// The report for a move that must change nothing for the clients. Each difference is an
+    /// obstacle, unless its kind is `accepted`.
+    pub fn strict(&self, accepted: &BTreeSet<ConcernKind>) -> CutoverReadiness {
+        let mut all = Vec::from_iter(self.entries().map(|(_, it)| it.clone()));
+        // Every mirror has this entry.
+        all.retain(|it| it.kind != ConcernKind::StandaloneConsumers);
+        all.sort_by_key(|it| it.kind);
+        let (warnings, obstacles) =
+            all.into_iter().partition(|it| accepted.contains(&it.kind) && !it.is_failure());
+        CutoverReadiness { obstacles, warnings }
+    }
+
     /// Keeps the first entries of each kind, and counts the others.
     fn shortened(self) -> CutoverReadiness {
         let shorten = |mut list: Vec<CutoverConcern>| {
@@ -112,12 +177,8 @@ impl CutoverReadiness {
                 short.extend(same.iter().take(MOST_NAMED).cloned());
                 if let more @ 1.. = same.len().saturating_sub(MOST_NAMED) {
                     let detail = format!("and more ({more}), which `tidegate plan --all` lists");
-                    short.push(CutoverConcern {
-                        kind: same[0].kind,
-                        detail,
-                        groups: None,
-                        subject: Some(String::new()),
-                    });
+                    let count = CutoverConcern::new(same[0].kind, detail);
+                    short.push(CutoverConcern { subject: Some(String::new()), ..count });
                 }
             }
             short
@@ -193,16 +254,41 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_strict_report_has_only_accepted_differences_as_warnings() {
+        let mut report = CutoverReadiness::default();
+        report.warn(ConcernKind::IdsDiffer, "ids".into());
+        report.warn(ConcernKind::StandaloneConsumers, "always".into());
+        report.offsets_obstacle(Some(1), "a group".into());
+        report.offsets_obstacle(None, "unreachable".into());
+        let strict = report.strict(&[ConcernKind::Offsets].into());
+        let entries = Vec::from_iter(strict.entries().map(|(refuses, it)| (refuses, &*it.seen)));
+        assert_eq!(entries, [(true, "ids"), (true, "unreachable"), (false, "a group")]);
+    }
+
+    #[test]
+    fn a_kind_is_accepted_by_the_code_that_is_printed_and_documented() {
+        let manual = include_str!("../../docs/reference/migrate.md");
+        for kind in ConcernKind::value_variants() {
+            assert_eq!(ConcernKind::from_str(&kind.to_string(), false), Ok(*kind));
+            assert!(manual.contains(&format!("`{kind}`")), "{kind}");
+        }
+    }
+
+    #[test]
     fn a_failed_check_keeps_what_the_last_complete_one_found() {
         let (mut checked, mut found, mut failed) =
             <(RepeatedCheck, CutoverReadiness, CutoverReadiness)>::default();
-        (0..25).for_each(|number| found.obstacle(kind::GROUP_AHEAD, format!("group {number}")));
-        failed.obstacle(kind::OFFSETS, "unreachable".into());
+        (0..25)
+            .for_each(|number| found.obstacle(ConcernKind::GroupAhead, format!("group {number}")));
+        failed.obstacle(ConcernKind::Offsets, "unreachable".into());
         assert_eq!(checked.update(found.clone(), Some(6)).len(), 21);
         assert!(checked.update(found, Some(7)).is_empty());
         assert_eq!(checked.update(failed, None).len(), 1);
         let obstacles = checked.report().obstacles;
-        assert_eq!((checked.at, obstacles.len(), obstacles[0].kind), (Some(7), 22, kind::OFFSETS));
+        assert_eq!(
+            (checked.at, obstacles.len(), obstacles[0].kind),
+            (Some(7), 22, ConcernKind::Offsets)
+        );
         assert!(obstacles[21].detail.starts_with("and more (5)"));
         checked.update(CutoverReadiness::default(), Some(8));
         assert_eq!(checked.report(), CutoverReadiness::default());

@@ -5,10 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
-use tidegate::loopback::ServerVersion;
+use tidegate::loopback::{Fault, Scope, ServerVersion, Times};
 
 use crate::support::stage::limit;
 use crate::support::{
@@ -95,6 +96,29 @@ impl Rig {
             .expect("the file");
     }
 
+    /// Returns the path of a file for `--users`.
+    fn passwords(&self, text: &str) -> String {
+        let file = self.home.path().join("passwords");
+        std::fs::write(&file, text).expect("a file");
+        file.display().to_string()
+    }
+
+    /// Whether this user can read the topic on the cluster `old` or `new`.
+    fn may_read(&self, cluster: &str, login: &str) -> bool {
+        let file = self.home.config_file();
+        let text = std::fs::read_to_string(self.dir().join("tidegate.toml")).expect("the file");
+        std::fs::write(&file, text.replace("iggy:iggy@", &format!("{login}@"))).expect("a file");
+        let file = file.display().to_string();
+        let (code, out, _) = self.home.run(&["tail", cluster, "shop/orders", "--config", &file]);
+        code == 0 && !out.is_empty()
+    }
+
+    /// The arguments with which the new cluster is taken for the old one.
+    fn swapped(&self) -> [String; 2] {
+        let flags = [("--from", self.copy()), ("--to", self.old())];
+        flags.map(|(flag, cluster)| format!("{flag}=iggy://iggy:iggy@{}", cluster.address()))
+    }
+
     fn follow(&self) -> Child {
         let mut command = self.command(&["--follow"]);
         command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program")
@@ -110,6 +134,16 @@ impl Rig {
         let report = compare(self.old(), &self.topic, self.copy(), &self.topic, PARTITIONS);
         assert!(report.is_exact(), "{report:?}");
     }
+}
+
+fn finish<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
+    [&FINISH, arguments].concat()
+}
+
+/// The kinds of the differences in a pass's JSON.
+fn kinds(result: &Value) -> Vec<&str> {
+    let differences = result["differences"].as_array().expect("a list").iter();
+    differences.map(|it| it["kind"].as_str().expect("a code")).collect()
 }
 
 fn assert_private(path: &Path) {
@@ -177,13 +211,13 @@ fn a_dry_run_names_what_stays_behind_and_changes_nothing() {
         "From: Iggy 0.",
         "shop/orders",
         "2 topics, with 200 messages",
-        "the users \"billing\" are missing",
+        "users_missing: user \"billing\" is missing",
         "--consumer NAME",
         "expiry counts anew from the copy (audit/logs)",
-        "the excluded topics (scratch/a)",
+        "topics_left_behind: topic scratch/a stays behind",
     ];
     rig.says(&["--dry-run", "--exclude", "scratch"], 0, &words);
-    rig.says(&["--dry-run", "--include", "shop/order"], 1, &["shop/order"]);
+    rig.says(&["--dry-run", "--include", "shop/order"], 1, &["shop/order", "Correct --include"]);
     assert!(!rig.dir().exists() && rig.brokers.down.all_partitions().is_empty());
 }
 
@@ -194,12 +228,99 @@ fn a_user_of_both_clusters_gets_its_permissions() {
     rig.brokers.up.set_user("billing", "secret", &grant).expect("a grant");
     rig.brokers.down.set_user("billing", "secret", &[]).expect("a user");
     rig.says(&FINISH, 0, &["Moved 1 topic, 200 messages and 0 consumer groups.", "To go back"]);
-    let file = rig.home.config_file();
-    let text = std::fs::read_to_string(rig.dir().join("tidegate.toml")).expect("the file");
-    std::fs::write(&file, text.replace("iggy:iggy@", "billing:secret@")).expect("a file");
-    let (code, out, err) =
-        rig.home.run(&["tail", "new", "shop/orders", "--config", &file.display().to_string()]);
-    assert!(code == 0 && !out.is_empty(), "{out}{err}");
+    assert!(rig.may_read("new", "billing:secret"));
+}
+
+#[test]
+fn a_file_of_passwords_creates_the_users_with_their_permissions() {
+    for down in [ServerVersion::V0_9, ServerVersion::V0_10] {
+        let Some(rig) = Rig::between(Versions { up: ServerVersion::V0_9, down }) else { return };
+        rig.brokers.up.set_user("billing", "p@ss:word", &["read_topic shop/orders"]).unwrap();
+        rig.brokers.up.set_user("idle", "secret", &[]).unwrap();
+        rig.says(&FINISH, 1, &["user \"billing\" is missing", "--users FILE"]);
+        let file = rig.passwords("billing:p@ss:word\nidle:hunter2\n");
+        let refused = "the old cluster refuses the password of user \"idle\"";
+        let text =
+            rig.says(&finish(&["--users", &file]), 1, &[refused, "to create: \"billing\"\n"]);
+        assert!(!text.contains("hunter2"), "{text}");
+        rig.passwords("billing:p@ss:word\nidle:secret\n");
+        rig.says(&FINISH, 0, &["earlier run: --users", "Now start the clients"]);
+        assert!(rig.may_read("new", "billing:p@ss:word") && !rig.may_read("new", "idle:secret"));
+        rig.brokers.down.set_user("idle", "another", &[]).unwrap();
+        rig.says(&FINISH, 1, &["the new cluster refuses the password of user \"idle\""]);
+    }
+}
+
+#[test]
+fn a_user_who_is_created_after_the_finish_gets_its_permissions_and_no_other_changes() {
+    let Some(rig) = Rig::new() else { return };
+    let grant = ["read_topic shop/orders"];
+    for user in ["early", "late"] {
+        rig.brokers.up.set_user(user, "secret", &grant).unwrap();
+    }
+    rig.brokers.down.set_user("early", "secret", &[]).unwrap();
+    rig.says(&finish(&["--accept-risk", "users_missing"]), 0, &["users_missing (accepted)"]);
+    rig.copy().append(&rig.topic, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+    rig.brokers.down.set_user("late", "secret", &[]).unwrap();
+    rig.says(&FINISH, 0, &["An earlier run has moved"]);
+    assert!(rig.may_read("new", "late:secret"));
+
+    rig.brokers.down.set_user("early", "secret", &["send_messages shop/orders"]).unwrap();
+    rig.says(&FINISH, 1, &["permissions: user \"early\""]);
+    assert!(!rig.may_read("new", "early:secret"));
+    rig.write(100..101);
+    rig.says(&FINISH, 1, &["shop/orders partition 0 from offset 100", "nothing more is copied"]);
+    assert_eq!(rig.copy().total(&rig.topic, PARTITIONS), 201);
+}
+
+#[test]
+fn the_consumer_of_a_plain_poll_moves_without_being_named() {
+    let Some(rig) = Rig::new() else { return };
+    Groups::at(&rig.old().address()).store_as(&rig.topic, (STANDALONE, ""), 1, 49);
+    rig.says(&FINISH, 0, &[]);
+    let mut new = Groups::at(&rig.copy().address());
+    assert_eq!(new.offset_as(&rig.topic, (STANDALONE, ""), 1), Some(49));
+}
+
+#[test]
+fn the_selection_of_a_rehearsal_does_not_leave_topics_behind_in_silence() {
+    let Some(rig) = Rig::new() else { return };
+    let other = TopicName::new("billing", "payments");
+    rig.old().create_topic(&other, 1);
+    rig.says(&["--include", "shop/orders", "--exclude", "billing"], 0, &[]);
+    let words = [
+        "Remembered from an earlier run: --include shop/orders --exclude 'billing/*'",
+        "topics_left_behind: topic billing/payments stays behind",
+        "--include '*' --exclude ''",
+    ];
+    rig.says(&FINISH, 1, &words);
+    rig.says(&finish(&["--include", "*", "--exclude", ""]), 0, &["Moved 2 topics"]);
+    assert!(rig.copy().topic(&other).is_some());
+}
+
+#[test]
+fn the_dry_run_the_finish_and_the_cutover_list_the_same_differences() {
+    let Some(rig) = Rig::new() else { return };
+    rig.copy().create_topic(&TopicName::new("local", "empty"), 1);
+    rig.copy().create_topic_with(&rig.topic, PARTITIONS, &[("segment_size", "2097152")]);
+    rig.write(100..110);
+    rig.brokers.up.retain_from("shop", "orders", 1, 100).expect("a partition");
+    Groups::at(&rig.old().address()).create_token("app");
+    let expected = ["ids_differ", "offsets_shift", "options_differ", "tokens_missing"];
+    let forecast = rig.json(&finish(&["--dry-run"]), 1);
+    assert_eq!(kinds(&forecast), expected, "{forecast}");
+    assert_eq!(rig.json(&FINISH, 1)["differences"], forecast["differences"]);
+
+    let file = rig.dir().join("tidegate.toml").display().to_string();
+    let dry_run = ["cutover", "migration", "--dry-run", "--quiet-period", "0s", "--config", &file];
+    let (_, printed, _) = rig.home.run(&dry_run);
+    for difference in forecast["differences"].as_array().expect("a list") {
+        assert!(printed.contains(difference["detail"].as_str().expect("text")), "{printed}");
+    }
+    let some = ["--accept-risk", "ids_differ,offsets_shift", "--accept-risk", "options_differ"];
+    assert_eq!(rig.json(&finish(&some), 1)["obstacles"].as_array().map(Vec::len), Some(1));
+    Groups::at(&rig.copy().address()).create_token("app");
+    assert_eq!(rig.json(&finish(&some), 0)["result"], "cut_over");
 }
 
 #[test]
@@ -210,11 +331,11 @@ fn a_destination_with_other_messages_is_refused_before_anything_is_copied() {
         cluster.create_topic(&other, 1);
         cluster.append(&other, 0, &[Workload::new(2).message(0, 0, 1_000)]);
     }
-    rig.says(&[], 1, &["shop/returns", "--exclude leaves them out"]);
-    assert_eq!(rig.copy().topic(&rig.topic), None);
-    assert!(rig.dir().join("tidegate.toml").exists(), "the remedies name this file");
+    rig.says(&[], 1, &["shop/returns", "are swapped", "left out with --exclude"]);
+    assert!(!rig.dir().exists());
     rig.says(&["--exclude", "shop/returns"], 0, &["Copied 200 messages"]);
-    rig.says(&FINISH, 0, &["the excluded topics (shop/returns)", "Moved 1 topic,"]);
+    let accepted = finish(&["--accept-risk", "topics_left_behind"]);
+    rig.says(&accepted, 0, &["topic shop/returns stays behind", "Moved 1 topic,"]);
     assert_eq!(rig.copy().end(&other, 0), 1);
 }
 
@@ -230,12 +351,16 @@ fn a_pass_ends_while_a_client_writes_and_the_finish_refuses() {
 
     rig.says(&FINISH, 0, &["An earlier run has moved 1 topic"]);
     rig.says(&[], 2, &["is finished"]);
-    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
-    rig.says(&FINISH, 1, &["has not moved this: the offsets of", "billing"]);
+    for offset in [5, 9] {
+        Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, offset);
+        rig.says(&FINISH, 0, &["Copied 0 messages", "1 consumer group."]);
+        assert_eq!(
+            Groups::at(&rig.copy().address()).offset(&rig.topic, "billing", 0),
+            Some(offset)
+        );
+    }
     rig.write(1_000_000..1_000_003);
-    rig.says(&FINISH, 1, &["shop/orders partition 0 from offset", "migration.cutover and run"]);
-    std::fs::remove_file(rig.dir().join("state/migration.cutover")).expect("the marker");
-    rig.says(&FINISH, 0, &["Copied 6 messages", "1 consumer group."]);
+    rig.says(&FINISH, 0, &["Copied 6 messages", "Now start the clients"]);
     rig.assert_exact();
 }
 
@@ -256,7 +381,7 @@ fn messages_that_retention_removes_between_passes_are_a_loss_until_it_is_accepte
     rig.brokers.up.retain_from("shop", "orders", 0, 170).expect("a partition");
     rig.says(&["--accept-loss"], 1, &[lost[0], "Lost 10 messages of shop/orders partition 0"]);
     rig.says(&["--accept-loss"], 0, &[]);
-    rig.says(&FINISH, 0, &["Moved 1 topic, 280 messages"]);
+    rig.says(&finish(&["--accept-risk", "offsets_shift"]), 0, &["Moved 1 topic, 280 messages"]);
 }
 
 #[test]
@@ -318,22 +443,20 @@ fn a_stop_is_explained_and_the_operators_policy_is_kept() {
     rig.old().delete_topic(&rig.topic);
     rig.old().create_topic(&rig.topic, PARTITIONS);
     rig.write(500..510);
-    rig.says(&[], 1, &["the copy has stopped", "history_changed"]);
+    let text = rig.says(&[], 1, &["the copy has stopped", "history_changed", "and repeat this"]);
+    assert!(!text.contains("daemon") && !text.contains("tidegate reload"), "{text}");
     rig.add_key("on_history_changed = \"restart\"");
     rig.says(&["--consumer", "mailer"], 0, &["found 20 equal"]);
     assert_eq!(rig.copy().total(&rig.topic, PARTITIONS), 220);
 }
 
 #[test]
-fn the_manuals_file_serves_a_password_that_no_connection_string_can_hold() {
+fn the_manuals_file_serves_a_key_that_has_no_option() {
     let Some(rig) = Rig::new() else { return };
-    rig.brokers.up.set_user("reader", "p@ssword", &["read_streams"]).expect("a user");
     let page = std::fs::read_to_string("docs/reference/migrate.md").expect("the manual");
     let file = page.split("```").find_map(|it| it.strip_prefix("toml\n")).expect("an example");
     let file = file.replace("10.0.0.1:8090", &rig.old().address());
-    let file = file
-        .replace("10.1.0.1:8090", &rig.copy().address())
-        .replace("\"iggy\", pass", "\"reader\", pass");
+    let file = file.replace("10.1.0.1:8090", &rig.copy().address());
     std::fs::create_dir(rig.dir()).expect("a directory");
     std::fs::write(rig.dir().join("tidegate.toml"), file).expect("a file");
     let output = rig.command(&[]).env_remove("TIDEGATE_FROM").output().expect("the program");
@@ -342,13 +465,101 @@ fn the_manuals_file_serves_a_password_that_no_connection_string_can_hold() {
 }
 
 #[test]
-fn swapped_clusters_are_refused_and_mistyped_names_are_reported() {
+fn a_password_may_contain_the_separators_of_a_connection_string() {
     let Some(rig) = Rig::new() else { return };
-    let typos = ["--consumer", "mailr", "--exclude", "shop/ordrs"];
-    rig.says(&typos, 0, &["mailr\" has no offset on the old cluster", "shop/ordrs"]);
+    rig.brokers.up.set_user("reader", "p@ss:w@rd", &["read_streams"]).expect("a user");
+    rig.says(&["--from", &format!("iggy://reader:p@ss:w@rd@{}", rig.old().address())], 0, &[]);
+    rig.assert_exact();
+}
+
+#[test]
+fn mistyped_names_show_in_the_dry_run() {
+    let Some(rig) = Rig::new() else { return };
+    Groups::at(&rig.old().address()).store_as(&rig.topic, (STANDALONE, "mailer"), 1, 7);
+    let typos = ["--dry-run", "--consumer=mailr", "--consumer=mailer", "--exclude=shop/ordrs"];
+    let text =
+        rig.says(&typos, 0, &["mailr\" has no offset upstream", "--exclude: ", "shop/ordrs"]);
+    assert!(!text.contains("mailer"), "{text}");
+}
+
+#[test]
+fn swapped_clusters_are_refused_without_the_advice_to_delete() {
+    let prepare: [fn(&Rig); 4] = [
+        |_| {},
+        |rig| rig.copy().create_topic(&rig.topic, PARTITIONS),
+        |rig| rig.copy().create_topic(&TopicName::new("smoke", "test"), 1),
+        |rig| {
+            rig.says(&[], 0, &[]);
+            std::fs::remove_dir_all(rig.dir()).expect("the directory");
+        },
+    ];
+    for prepare in prepare {
+        let Some(rig) = Rig::new() else { return };
+        prepare(&rig);
+        let before = rig.brokers.up.all_partitions();
+        let [from, to] = rig.swapped();
+        let text = rig.says(&[&from, &to, "--finish"], 1, &["--from and --to are swapped"]);
+        assert!(!text.contains("purge") && !text.contains("delete"), "{text}");
+        assert!(!rig.dir().exists() && rig.brokers.up.all_partitions() == before);
+    }
+}
+
+#[test]
+fn a_destination_that_is_in_use_can_be_accepted() {
+    let Some(rig) = Rig::new() else { return };
+    let local = TopicName::new("local", "events");
+    rig.copy().create_topic(&local, 1);
+    rig.copy().append(&local, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+    rig.says(&[], 1, &["local/events", "--accept-risk destination_in_use"]);
+    rig.says(&["--accept-risk", "destination_in_use"], 0, &["Copied 200 messages"]);
+    rig.says(&[], 0, &["ids_differ: stream shop has the id 0 upstream, and 1 at"]);
+}
+
+#[test]
+fn a_migration_whose_directory_is_gone_continues_and_compares_everything_again() {
+    let Some(rig) = Rig::new() else { return };
+    let short = TopicName::new("shop", "settings");
+    rig.old().create_topic(&short, 2);
+    rig.old().append(&short, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+    rig.says(&[], 0, &[]);
     std::fs::remove_dir_all(rig.dir()).expect("the directory");
-    let [old, new] = [rig.old(), rig.copy()].map(|it| format!("iggy://iggy:iggy@{}", it.address()));
-    rig.says(&["--from", &new, "--to", &old, "--finish"], 1, &["whether the two are swapped"]);
+    rig.write(100..101);
+    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
+    rig.says(&["--dry-run"], 0, &["The copy of 2 topics has begun"]);
+    rig.says(&FINISH, 0, &["Copied 2 messages", "found 203 equal"]);
+    rig.assert_exact();
+    assert_eq!(rig.copy().total(&short, 2), 1);
+    assert_eq!(Groups::at(&rig.copy().address()).offset(&rig.topic, "billing", 0), Some(5));
+}
+
+#[test]
+fn a_long_copy_is_compared_while_it_runs() {
+    let Some(rig) = Rig::new() else { return };
+    rig.says(&[], 0, &[]);
+    let other = TopicName::new("shop", "returns");
+    rig.old().create_topic(&other, 1);
+    rig.old().append(&other, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+    rig.write(100..150);
+    let scope = Scope::sends().topic("shop", "returns");
+    let busy = rig.brokers.down.fault(Fault::HoldReply, scope, Times::UntilCleared);
+    let pass = rig.command(&["--json"]).stdout(Stdio::piped()).spawn().expect("the program");
+    eventually(limit(), "a comparison", || {
+        let ends = std::fs::read_to_string(rig.dir().join("compared.json")).ok()?;
+        when(ends.matches("\"end\":150").count() == 2)
+    });
+    assert!(rig.brokers.down.held() > 0, "the copy is not complete");
+    rig.brokers.down.clear(busy);
+    rig.brokers.down.release_held();
+    let result: Value = serde_json::from_slice(&pass.wait_with_output().unwrap().stdout).unwrap();
+    assert_eq!(result["pass"]["equal_messages"], 101, "{result}");
+}
+
+#[test]
+fn the_timeout_ends_a_server_that_only_trickles() {
+    let Some(rig) = Rig::new() else { return };
+    let trickle = Fault::SlowReply { piece: 1, every: Duration::from_millis(200) };
+    rig.brokers.up.fault(trickle, Scope::polls(), Times::UntilCleared);
+    rig.says(&["--timeout", "1s", "--quiet-period", "0s"], 4, &["for longer than --timeout"]);
 }
 
 #[test]
@@ -357,9 +568,9 @@ fn wrong_arguments_are_explained_without_their_passwords() {
     let at_old = format!("iggy://iggy:hunter2@{}", rig.old().address());
     let cases: [(&[&str], i32, &str); 4] = [
         (&["--from", "iggy://iggy:hunter2"], 2, "--from: "),
-        (&["--to", "iggy://iggy:a@hunter2@127.0.0.1:1"], 2, "--to: "),
+        (&["--to", "iggy://iggy:a@hunter2@127.0.0.1:1"], 4, "--to: "),
         (&[&at_old], 2, "belongs to no option"),
-        (&["--from", &at_old], 4, "old"),
+        (&["--from", &at_old], 4, "--from: "),
     ];
     for (arguments, code, words) in cases {
         assert!(!rig.says(arguments, code, &[words]).contains("hunter2"));

@@ -26,6 +26,7 @@ const UPDATE_TOPIC: u8 = 133;
 const UPDATE_RESOURCE: u8 = 150;
 const CREATE: u8 = 139;
 const DELETE: u8 = 140;
+const CREATE_TOKEN: u8 = 146;
 const JOIN: u8 = 148;
 const LEAVE: u8 = 149;
 const STORE: u8 = 161;
@@ -74,6 +75,12 @@ impl Groups {
 
     pub fn create_stream(&mut self, name: &str) {
         self.ask((CREATE_STREAM, 0), 0, &named(name)[1..]).expect("a new stream");
+    }
+
+    /// Creates an access token that never expires.
+    pub fn create_token(&mut self, name: &str) {
+        let body = [&named(name)[1..], &u64::MAX.to_le_bytes()].concat();
+        self.ask((CREATE_TOKEN, 0), 0, &body).expect("a new name");
     }
 
     pub fn has_stream(&mut self, name: &str) -> bool {
@@ -235,6 +242,8 @@ fn ids(topic: &TopicName) -> Vec<u8> {
 }
 
 /// The beginning of every request about an offset.
+/// An empty name stands for the id 0.
 fn key(topic: &TopicName, (kind, name): (u8, &str), partition: u32) -> Vec<u8> {
-    [vec![kind], named(name), ids(topic), vec![1], partition.to_le_bytes().to_vec()].concat()
+    let owner = if name.is_empty() { vec![1, 4, 0, 0, 0, 0] } else { named(name) };
+    [vec![kind], owner, ids(topic), vec![1], partition.to_le_bytes().to_vec()].concat()
 }

@@ -19,6 +19,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct TerminalDisplay<'a> {
     is_json: bool,
+    goal: MigrationGoal,
     dir: &'a MigrationDir,
     /// The bar of the copy that is under way, and when its next line is due.
     copy: Option<(ProgressBar, Instant)>,
@@ -29,9 +30,9 @@ pub(super) struct TerminalDisplay<'a> {
 }
 
 impl TerminalDisplay<'_> {
-    pub fn new(is_json: bool, dir: &MigrationDir) -> TerminalDisplay<'_> {
+    pub fn new(is_json: bool, goal: MigrationGoal, dir: &MigrationDir) -> TerminalDisplay<'_> {
         let (step, problems) = Default::default();
-        TerminalDisplay { is_json, dir, copy: None, step, problems, passes: 0 }
+        TerminalDisplay { is_json, goal, dir, copy: None, step, problems, passes: 0 }
     }
 
     /// Whether progress is shown. The later passes of `--follow` are short, and print one line.
@@ -41,13 +42,19 @@ impl TerminalDisplay<'_> {
 }
 
 impl MigrationDisplay for TerminalDisplay<'_> {
-    fn show_preview(&mut self, preview: &MigrationPreview) {
-        if !self.is_json {
-            report::out(&text::preview(preview));
+    fn show_preview(&mut self, preview: &MigrationPreview, remembered: &[String]) {
+        if self.is_json {
+            return;
+        }
+        report::out(&text::preview(preview, remembered));
+        // A finish shows the differences that it has found at its end.
+        if self.goal != MigrationGoal::Finish {
+            text::differences(&preview.differences).iter().for_each(|line| report::out(line));
         }
     }
 
     fn show_step(&mut self, step: &str) {
+        self.copy = None;
         if self.shows_progress() && self.step != step {
             report::complain(step);
             step.clone_into(&mut self.step);
@@ -62,12 +69,13 @@ impl MigrationDisplay for TerminalDisplay<'_> {
             (copy_bar(progress.total_bytes), Instant::now() + LINE_INTERVAL)
         });
         bar.set_position(progress.copied_bytes);
-        // A problem's first line has its age, so the last one tells whether it is new.
-        let last_lines = progress.problems.iter().filter_map(|problem| problem.lines().last());
-        let last_lines = Vec::from_iter(last_lines.map(str::to_owned));
-        if !last_lines.is_empty() && last_lines != self.problems {
-            bar.suspend(|| report::complain(&progress.problems.join("\n")));
-            self.problems = last_lines;
+        // A problem's title has its age. Its remedies are shown if the pass fails.
+        let lines = progress.problems.iter().flat_map(|problem| problem.lines());
+        let facts = lines.filter_map(|line| line.strip_prefix("  seen:  ").map(str::to_owned));
+        let facts = Vec::from_iter(facts);
+        if !facts.is_empty() && facts != self.problems {
+            bar.suspend(|| facts.iter().for_each(|it| report::complain(&format!("waiting: {it}"))));
+            self.problems = facts;
         }
         if bar.is_hidden() && Instant::now() >= *line_due {
             // A long copy needs fewer lines.
@@ -83,8 +91,6 @@ impl MigrationDisplay for TerminalDisplay<'_> {
     }
 
     fn begin_comparison(&mut self) -> ProgressBar {
-        self.copy = None;
-        self.show_step("comparing the new messages with their copies");
         verify::progress_bar(!self.shows_progress())
     }
 

@@ -1,6 +1,7 @@
 //! Renders the plan and the result of a migration's pass, as text and as JSON.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::{Value, json};
@@ -14,15 +15,18 @@ use crate::ops::migrate::preview::{ClusterFacts, MigrationPreview};
 use crate::ops::migrate::summary::PassSummary;
 use crate::status::advice::{escape_unprintable, shell_word};
 use crate::status::losses::Loss;
-use crate::status::readiness::kind;
+use crate::status::readiness::{ConcernKind, CutoverReadiness};
 
 /// The largest topics are listed, and the others are counted.
 const MAX_ROWS: usize = 20;
 
-pub(super) fn preview(preview: &MigrationPreview) -> String {
+pub(super) fn preview(preview: &MigrationPreview, remembered: &[String]) -> String {
     let mut text = String::new();
     for (label, cluster) in [("From:", &preview.old), ("To:  ", &preview.new)] {
         text += &format!("{label} {} at {}\n", cluster.dialect, cluster.address);
+    }
+    if !remembered.is_empty() {
+        text += &format!("Remembered from an earlier run: {}\n", remembered.join(" "));
     }
     let mut topics = Vec::from_iter(&preview.plan.topics);
     topics.sort_by_key(|topic| Reverse(topic.stored_bytes));
@@ -42,15 +46,62 @@ pub(super) fn preview(preview: &MigrationPreview) -> String {
     let bytes = HumanBytes(topics.iter().map(|it| it.bytes).sum());
     text +=
         &format!("{}, with {messages} ({bytes}) to copy\n", counted(topics.len() as u64, "topic"));
-    let lists = [
-        ("These will not move:", &preview.not_moved),
-        ("These must be fixed before --finish:", &preview.obstacles),
-    ];
-    for (title, lines) in lists.into_iter().filter(|(_, lines)| !lines.is_empty()) {
-        text += &format!("\n{title}\n");
-        text.extend(lines.iter().map(|line| format!("  - {}\n", escape_unprintable(line))));
+    let users = Vec::from_iter(preview.users.missing.iter().map(|(name, _)| format!("{name:?}")));
+    if !users.is_empty() {
+        text += &format!("Users to create: {}\n", users.join(", "));
     }
+    if !preview.to_adopt.is_empty() {
+        let topics = counted(preview.to_adopt.len() as u64, "topic");
+        text += &format!("The copy of {topics} has begun, and a pass will find where it ends.\n");
+    }
+    text += "\nThese will not move:\n";
+    text.extend(preview.limits().iter().map(|line| format!("  - {}\n", escape_unprintable(line))));
     text
+}
+
+/// One line for each difference, and then one for the remedy of each kind that is not accepted.
+pub(super) fn differences(report: &CutoverReadiness) -> Vec<String> {
+    let mut lines = Vec::from_iter(report.entries().map(|(is_obstacle, it)| {
+        let accepted = if is_obstacle { "" } else { " (accepted)" };
+        format!("  {}{accepted}: {}", it.kind, escape_unprintable(&it.seen))
+    }));
+    if !lines.is_empty() {
+        let title = "Differences between the old cluster (upstream) and the new one (destination):";
+        lines.insert(0, title.to_owned());
+    }
+    let open = report.obstacles.iter().filter(|it| !it.is_failure());
+    let kinds = BTreeSet::from_iter(open.map(|it| it.kind));
+    if !kinds.is_empty() {
+        lines.push("--finish refuses until each kind is removed or accepted:".to_owned());
+        lines.extend(kinds.iter().map(|kind| format!("  --accept-risk {kind}, {}", remedy(*kind))));
+    }
+    lines
+}
+
+/// Follows the option that accepts the difference.
+fn remedy(kind: ConcernKind) -> &'static str {
+    use ConcernKind::*;
+    match kind {
+        ConsumerUnknown => "and give the right name to --consumer",
+        CopiesDropped => "or let the old cluster remove those messages too",
+        GroupAhead | GroupOnlyAtDestination | Offsets => {
+            "or stop that consumer on the new cluster, and delete its offsets or its group there \
+             if only a test has used it"
+        }
+        IdsDiffer => "if all clients use names; or migrate to an empty cluster",
+        OffsetsShift => "if no client keeps offsets outside Iggy; the stored ones are translated",
+        OptionsDiffer => "or give the topic on the new cluster the same options",
+        PartitionCount | UnreadMissing => "or let the consumers read to the end on the old cluster",
+        PasswordDiffers => "if the client gets a new password; or correct the file of --users",
+        Permissions | UsersOnlyAtDestination => "or correct that user's grants on the new cluster",
+        PermissionsUnchecked | TopicsUnchecked | StreamsMissing => {
+            "or name users in --from and --to who have the global permissions that are missing"
+        }
+        TokensMissing => "or create a token of that name on the new cluster, for its client",
+        TopicsLeftBehind => "or copy all topics, with --include '*' --exclude ''",
+        UsersMissing => "or add a line user:password to a file, and name it with --users FILE",
+        _ => "if that does no harm to the clients",
+    }
 }
 
 pub(super) fn summary(
@@ -59,9 +110,6 @@ pub(super) fn summary(
     dir: &MigrationDir,
 ) -> Vec<String> {
     let mut lines = Vec::new();
-    if summary.is_dry_run {
-        return vec!["This was a dry run, so nothing was changed.".to_owned()];
-    }
     if !summary.copy_time.is_zero() {
         let copied = counted(summary.copied_messages, "message");
         let seconds = summary.copy_time.as_secs_f64();
@@ -81,7 +129,11 @@ pub(super) fn summary(
         lines.push("To go on without them, repeat this command with --accept-loss.".to_owned());
     }
     lines.extend(warnings(preview, summary).iter().map(|it| format!("warning: {it}")));
+    if summary.goal == MigrationGoal::Finish {
+        lines.extend(differences(&summary.differences));
+    }
     match (summary.goal, summary.exit()) {
+        _ if summary.is_dry_run => lines.push("This was a dry run, so nothing was changed.".into()),
         (MigrationGoal::Finish, Exit::Ok) => lines.extend(finished(preview, summary, dir)),
         (MigrationGoal::OnePass, Exit::Ok) => lines.push(
             "This pass is complete. Repeat the command at will. To move the clients, stop them and \
@@ -103,24 +155,17 @@ fn finished(preview: &MigrationPreview, summary: &PassSummary, dir: &MigrationDi
         lines.push(format!("Now start the clients on {}.", preview.new.address));
     } else {
         lines.push(format!("An earlier run has moved {topics} and {messages}."));
-        let again = dir.how_to_finish_again();
-        lines.push(format!("This run has copied nothing, not even permissions. {again}"));
+        lines.push("Nothing was left to copy, and new users have their permissions.".to_owned());
     }
     lines.push(way_back(preview, dir));
     lines
 }
 
-/// Leaves out the cutover's warning about consumers outside groups, which the plan has shown.
 fn warnings(preview: &MigrationPreview, summary: &PassSummary) -> Vec<String> {
-    let exclusions = preview.plan.selected.unmatched_exclusions.iter().map(|it| it.0.clone());
-    let mut all = Vec::from_iter(exclusions.chain(summary.warnings.iter().cloned()));
-    if let Some(cutover) = &summary.cutover {
-        let shown =
-            cutover.readiness.warnings.iter().find(|it| it.kind == kind::STANDALONE_CONSUMERS);
-        let is_new = |warning: &String| shown.is_none_or(|it| it.detail != *warning);
-        all.extend(cutover.all_warnings().into_iter().filter(is_new));
-    }
-    all
+    let exclusions = preview.plan.selected.unmatched_exclusions.iter();
+    let exclusions = exclusions.map(|(seen, advice)| format!("--exclude: {seen}; to do: {advice}"));
+    let of_cutover = summary.cutover.iter().flat_map(|it| it.own_warnings());
+    exclusions.chain(summary.warnings.iter().cloned()).chain(of_cutover).collect()
 }
 
 fn groups(summary: &PassSummary) -> Option<usize> {
@@ -158,6 +203,10 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, dir: &Migr
         let Loss { reason, subject, count, last_cause, .. } = it;
         json!({"reason": reason, "subject": subject, "count": count, "cause": last_cause})
     });
+    let seen = summary.differences.entries().map(|(_, it)| it.seen.clone());
+    let differences = summary.differences.entries().map(
+        |(is_obstacle, it)| json!({"kind": it.kind, "detail": it.seen, "accepted": !is_obstacle}),
+    );
     let is_finished = summary.result() == "cut_over";
     json!({
         "result": summary.result(),
@@ -166,8 +215,9 @@ pub(super) fn json(preview: &MigrationPreview, summary: &PassSummary, dir: &Migr
         "from": cluster(&preview.old),
         "to": cluster(&preview.new),
         "plan": Vec::from_iter(preview.plan.topics.iter().map(topic)),
-        "not_moved": preview.not_moved,
-        "obstacles": preview.obstacles,
+        "not_moved": Vec::from_iter(seen.chain(preview.limits())),
+        "obstacles": Vec::from_iter(summary.differences.obstacles.iter().map(|it| &it.seen)),
+        "differences": Vec::from_iter(differences),
         "pass": {
             "copied_messages": summary.copied_messages,
             "copy_seconds": summary.copy_time.as_secs_f64(),

@@ -14,7 +14,7 @@ use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
 use crate::status::failover::LossReport;
-use crate::status::readiness::kind;
+use crate::status::readiness::ConcernKind;
 use crate::status::reason::{CUT_OVER, UPSTREAM_ONE_NODE};
 
 /// The partitions, destinations or snapshots that are printed.
@@ -190,14 +190,13 @@ fn readiness(source: &Source) -> Option<String> {
         [("obstacle", &source.readiness.obstacles), ("warning", &source.readiness.warnings)];
     // Every mirror has the first warning, and the other two only repeat an outage, unless they are
     // about particular groups.
-    let hidden: &[&str] = match problems::has_outage(source) {
-        true => &[kind::STANDALONE_CONSUMERS, kind::OFFSETS, kind::CHECK_FAILED],
-        false => &[kind::STANDALONE_CONSUMERS],
+    let hidden: &[ConcernKind] = match problems::has_outage(source) {
+        true => &[ConcernKind::StandaloneConsumers, ConcernKind::Offsets, ConcernKind::CheckFailed],
+        false => &[ConcernKind::StandaloneConsumers],
     };
     let lines = lists.into_iter().flat_map(|(label, list)| {
-        let shown = list
-            .iter()
-            .filter(move |concern| concern.groups > 0 || !hidden.contains(&&*concern.kind));
+        let is_hidden = move |code: &str| hidden.iter().any(|kind| kind.to_string() == code);
+        let shown = list.iter().filter(move |it| it.groups > 0 || !is_hidden(&it.kind));
         shown.map(move |concern| format!("\n  {label} ({}): {}", concern.kind, concern.detail))
     });
     let lines: String = lines.collect();

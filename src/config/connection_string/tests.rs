@@ -44,8 +44,6 @@ fn every_mistake_is_named_and_nothing_is_quoted() {
         ("iggy+quic://u:hunter2@h:1", "another scheme"),
         ("u:hunter2@h:1", "another scheme"),
         ("iggy://u:hunter2", "no credentials"),
-        ("iggy://u:a@hunter2@h:1", "more than one '@'"),
-        ("iggy://u:a:hunter2@h:1", "more than one ':'"),
         ("iggy://:hunter2@h:1", "an empty value"),
         ("iggy://u:a@hunter2", "no usable host:port"),
         ("iggy://u:hunter2@h:0", "no usable host:port"),
@@ -157,7 +155,7 @@ proptest! {
     #[test]
     fn the_parts_of_a_string_come_back(
         user in "[^:@\\pC]{1,20}",
-        password in proptest::option::of("[^:@\\pC]{1,20}"),
+        password in proptest::option::of("([:@]|\\PC){1,20}"),
         host in "[a-z]{1,9}|10\\.0\\.0\\.[1-9]|\\[::[1-9]\\]",
         port in 1..=u16::MAX,
         enabled: bool,

@@ -181,10 +181,10 @@ fn scalar<'t>(
     visible.as_deref().unwrap_or(MASK).into()
 }
 
-/// A valid string has one `@`, with `user:password` or a token before it.
+/// A valid string has `user:password` or a token before its last `@`.
 fn masked_iggy_connection(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
-    let (login, server) = rest.split_once('@')?;
+    let (login, server) = rest.rsplit_once('@')?;
     let user = login.find(':').map_or("", |colon| &login[..=colon]);
     Some(format!("{scheme}://{user}{MASK}@{server}"))
 }

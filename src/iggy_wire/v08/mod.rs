@@ -151,6 +151,7 @@ impl Translator {
             codes::PING_CODE
             | codes::GET_STATS_CODE
             | codes::GET_ME_CODE
+            | codes::GET_PERSONAL_ACCESS_TOKENS_CODE
             | codes::GET_CONSUMER_GROUPS_CODE
             | codes::GET_CONSUMER_OFFSET_CODE => ReplyPlan::Unchanged,
             codes::GET_STREAM_CODE => rows(Listing::Stream),

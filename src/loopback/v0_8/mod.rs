@@ -108,6 +108,7 @@ impl OldRequest<'_> {
             | codes::GET_STATS_CODE
             | codes::GET_CLUSTER_METADATA_CODE
             | codes::GET_ME_CODE
+            | codes::GET_PERSONAL_ACCESS_TOKENS_CODE
             | codes::GET_USER_CODE
             | codes::GET_USERS_CODE
             | codes::GET_STREAM_CODE

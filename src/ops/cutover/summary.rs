@@ -20,7 +20,7 @@ use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::status::failover::LossReport;
 use crate::status::losses::{Loss, partition_subject};
-use crate::status::readiness::{CutoverReadiness, kind};
+use crate::status::readiness::{ConcernKind, CutoverReadiness};
 use crate::status::reason;
 use crate::time::UnixMicros;
 
@@ -197,19 +197,25 @@ impl CutoverSummary {
     }
 
     /// The kind, the exit code and the detail of each obstacle.
-    pub fn all_obstacles(&self) -> impl Iterator<Item = (&'static str, Exit, &str)> {
-        let own = self.obstacles.iter().map(|(it, (exit, why))| (it.as_str(), *exit, &**why));
+    pub fn all_obstacles(&self) -> impl Iterator<Item = (String, Exit, &str)> {
+        let own =
+            self.obstacles.iter().map(|(it, (exit, why))| (it.as_str().into(), *exit, &**why));
         own.chain(self.readiness.obstacles.iter().map(|it| {
-            let is_peer = [kind::OFFSETS, kind::CHECK_FAILED].contains(&it.kind);
-            (it.kind, if is_peer { Exit::Peer } else { Exit::Findings }, &*it.detail)
+            let is_peer = [ConcernKind::Offsets, ConcernKind::CheckFailed].contains(&it.kind);
+            (it.kind.to_string(), if is_peer { Exit::Peer } else { Exit::Findings }, &*it.detail)
         }))
     }
 
     pub fn all_warnings(&self) -> Vec<String> {
         let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
+        self.own_warnings().chain(shared).collect()
+    }
+
+    /// The warnings that are no differences between the clusters.
+    pub fn own_warnings(&self) -> impl Iterator<Item = String> {
         let in_use = self.offsets.iter().flat_map(|offsets| offsets.warnings(&self.from));
         let sole_nodes = self.sole_nodes.iter().map(SoleNode::text);
-        self.warnings.iter().cloned().chain(sole_nodes).chain(in_use).chain(shared).collect()
+        self.warnings.iter().cloned().chain(sole_nodes).chain(in_use)
     }
 
     /// How many consumer groups have their offsets at the destination, if this run has synced them.
@@ -464,7 +470,8 @@ pub(super) fn last_readiness(source: &Value) -> Vec<String> {
     let lists = ["obstacles", "warnings"].into_iter().filter_map(|it| report[it].as_array());
     // These two only repeat that upstream is gone, unless they are about particular groups.
     let is_news = |it: &&Value| {
-        it["groups"].is_u64() || (it["kind"] != kind::OFFSETS && it["kind"] != kind::CHECK_FAILED)
+        let outages = [json!(ConcernKind::Offsets), json!(ConcernKind::CheckFailed)];
+        it["groups"].is_u64() || !outages.contains(&it["kind"])
     };
     let details = lists.flatten().filter(is_news).filter_map(|it| it["detail"].as_str());
     details.map(|detail| format!("as of {at}, {detail}")).collect()

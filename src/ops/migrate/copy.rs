@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::MigrationDisplay;
 use super::directory::{self, SOURCE};
-use super::{MigrationDisplay, REPEAT};
+use super::watchdog::Watchdog;
 use crate::batch::TopicName;
 use crate::config::Config;
 use crate::iggy_client::admin::ClusterAdmin;
@@ -39,6 +40,7 @@ pub(super) struct BacklogCopy<'a> {
     pub source: &'a dyn RunningSource,
     /// How long the positions may stand still.
     pub timeout: Duration,
+    pub watchdog: &'a Watchdog,
 }
 
 impl BacklogCopy<'_> {
@@ -58,6 +60,7 @@ impl BacklogCopy<'_> {
             progress.copied_bytes = total_bytes - self.bytes_of(&now);
             if backlog.as_ref() != Some(&now) {
                 progress.problems.clear();
+                self.watchdog.note_progress();
                 moved_at = Instant::now();
                 inventory_at =
                     moved_at + if now.is_empty() { Duration::ZERO } else { INVENTORY_INTERVAL };
@@ -148,6 +151,7 @@ fn backlog_by_topic<'a>(
 }
 
 fn explain(what: &str, problems: &[String]) -> String {
-    let lines = [what].into_iter().chain(problems.iter().map(String::as_str)).chain([REPEAT]);
+    let lines = [what].into_iter().chain(problems.iter().map(String::as_str));
+    let lines = lines.chain(["The next pass continues where this one has ended."]);
     Vec::from_iter(lines).join("\n")
 }

@@ -62,7 +62,7 @@ impl ChildDaemon {
 
     fn failure(&self) -> CommandFailure {
         let log = self.log_file.display();
-        let why = format!("the daemon has not run to an orderly end; the end of {log} says why");
+        let why = format!("the copy has ended with an error; the end of {log} says why");
         (Exit::Findings, why)
     }
 }

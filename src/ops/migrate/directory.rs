@@ -4,6 +4,7 @@
 //! tidegate.toml    an ordinary configuration, with the passwords
 //! state/           the daemon's state directory
 //! compared.json    how far each partition was compared
+//! users            a link to the file of --users
 //! daemon.log       the log of all passes
 //! ```
 //!
@@ -18,12 +19,13 @@ use toml::{Table, Value};
 
 use super::MigrationDisplay;
 use crate::config::{self, Config, ConfigErrors, MirrorPlan};
+use crate::ops::differences::DEFAULT_CONSUMER;
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::statedir;
 use crate::secret::Secret;
 use crate::state_dir::source_lock::SourceLock;
 use crate::state_dir::{self, FileFaults, Pauses};
-use crate::statefile::names;
+use crate::status::advice::shell_word;
 
 /// The key of the mirror.
 pub(crate) const SOURCE: &str = "migration";
@@ -69,6 +71,8 @@ pub(crate) struct MigrationSettings {
     pub include: Vec<(String, String)>,
     pub exclude: Vec<(String, String)>,
     pub consumers: Vec<String>,
+    /// The file with the users' passwords.
+    pub users: Option<PathBuf>,
     /// The code of a risk that both clusters accept.
     pub accepted_risk: Option<String>,
 }
@@ -76,6 +80,10 @@ pub(crate) struct MigrationSettings {
 /// A configuration that may not be saved yet.
 pub(super) struct ConfigFile {
     pub config: Config,
+    /// The file with the users' passwords.
+    pub users: Option<PathBuf>,
+    /// The options of an earlier run that still apply, as they would be typed.
+    pub remembered: Vec<String>,
     /// `None` if the saved file needs no change.
     new_text: Option<Secret>,
 }
@@ -102,6 +110,10 @@ impl MigrationDir {
 
     pub(super) fn log_file(&self) -> PathBuf {
         self.path.join("daemon.log")
+    }
+
+    fn users_link(&self) -> PathBuf {
+        self.path.join("users")
     }
 
     fn state_dir(&self) -> PathBuf {
@@ -146,7 +158,13 @@ impl MigrationDir {
             self.require_same_clusters(earlier, &config)?;
         }
         let is_changed = saved.is_none_or(|(saved, _)| saved != table);
-        Ok(ConfigFile { config, new_text: is_changed.then_some(text) })
+        let mut remembered = settings.remembered(&table);
+        // The operator may have deleted the passwords once the users were created.
+        let earlier_users =
+            self.users_link().canonicalize().ok().filter(|_| settings.users.is_none());
+        remembered.extend(earlier_users.iter().map(|it| option("users", &it.to_string_lossy())));
+        let users = settings.users.clone().or(earlier_users);
+        Ok(ConfigFile { config, users, remembered, new_text: is_changed.then_some(text) })
     }
 
     fn read_saved(&self, settings: &MigrationSettings) -> Result<(Table, Config), CommandError> {
@@ -196,9 +214,9 @@ impl MigrationDir {
         let started = Instant::now();
         while let Some(pid) = statedir::holder(&self.state_dir()) {
             if started.elapsed() > DRAIN_LIMIT {
-                return Err((Exit::State, format!("a daemon runs on {self}; stop process {pid}")));
+                return Err((Exit::State, format!("process {pid} is using {self}; stop it")));
             }
-            display.show_step(&format!("waiting for the daemon with process id {pid} to stop"));
+            display.show_step(&format!("waiting for process {pid} to stop copying"));
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(Some(lock))
@@ -222,6 +240,14 @@ impl MigrationDir {
             let written = state_dir::replace(&self.config_file(), text.expose().as_bytes());
             written.map_err(|error| self.failed(error))?;
         }
+        // A pipe cannot be read again.
+        let users = file.users.as_ref().and_then(|it| it.canonicalize().ok());
+        let is_link = |path: &Path| path.is_symlink() || !path.exists();
+        if let Some(users) = users.filter(|it| it.is_file() && is_link(&self.users_link())) {
+            let _ = std::fs::remove_file(self.users_link());
+            let linked = std::os::unix::fs::symlink(users, self.users_link());
+            linked.map_err(|error| self.failed(error))?;
+        }
         Ok(lock)
     }
 
@@ -231,13 +257,9 @@ impl MigrationDir {
         is_cut_over.map_err(|error| self.failed(error))
     }
 
-    pub fn how_to_finish_again(&self) -> String {
-        let marker = names::CUTOVER.path(&self.state_dir(), SOURCE);
-        format!(
-            "If no client has written to the new cluster yet, you can remove {} and run --finish \
-             again, which then copies new messages, offsets and permissions.",
-            marker.display()
-        )
+    pub(super) fn undo_cutover(&self) -> Result<(), CommandFailure> {
+        let undone = Pauses::new(&self.state_dir(), &FileFaults::default()).undo_cutover(SOURCE);
+        undone.map_err(|error| self.failed(error))
     }
 
     /// Ends the pause that an interrupted cutover has left.
@@ -285,7 +307,12 @@ impl MigrationSettings {
         for (cluster, string) in [("old", &self.from), ("new", &self.to)] {
             if let Some(string) = string {
                 let cluster = table_at(root, &["clusters", cluster]);
+                let (string, ca_file) = without_ca_file(string.expose());
                 cluster.insert("connection_string".into(), literal(string.expose()));
+                if let Some(path) = ca_file {
+                    let path = literal(&path.to_string_lossy());
+                    table_at(cluster, &["tls"]).insert("ca_file".into(), path);
+                }
             }
             if let Some(code) = &self.accepted_risk {
                 let cluster = table_at(root, &["clusters", cluster]);
@@ -298,21 +325,62 @@ impl MigrationSettings {
                 source.insert(key.into(), patterns(list));
             }
         }
-        for name in &self.consumers {
-            let consumer = name.parse::<u32>().map_or_else(|_| literal(name), Value::from);
+        let consumer =
+            |name: &String| name.parse::<u32>().map_or_else(|_| literal(name), Value::from);
+        let named = self.consumers.iter().map(consumer);
+        for consumer in named.chain([DEFAULT_CONSUMER.into()]) {
             let known = source.entry("standalone_consumers").or_insert(Value::Array(Vec::new()));
             if let Some(known) = known.as_array_mut().filter(|it| !it.contains(&consumer)) {
                 known.push(consumer);
             }
         }
     }
+
+    /// The options in the configuration that these settings do not repeat.
+    fn remembered(&self, root: &Table) -> Vec<String> {
+        let saved = |key: &str| {
+            root["sources"][SOURCE].get(key).and_then(Value::as_array).into_iter().flatten()
+        };
+        let mut options = Vec::new();
+        for (key, given) in [("include", &self.include), ("exclude", &self.exclude)] {
+            for entry in saved(key).filter(|_| given.is_empty()) {
+                let part = |name| entry.get(name).and_then(Value::as_str).unwrap_or("*");
+                let pattern = format!("{}/{}", part("stream"), part("topic"));
+                options.extend((pattern != "*/*").then(|| option(key, &pattern)));
+            }
+        }
+        for known in saved("standalone_consumers").filter(|it| **it != DEFAULT_CONSUMER.into()) {
+            let name = known.as_str().map_or_else(|| known.to_string(), str::to_owned);
+            options.extend((!self.consumers.contains(&name)).then(|| option("consumer", &name)));
+        }
+        options
+    }
 }
 
+fn option(name: &str, value: &str) -> String {
+    format!("--{name} {}", shell_word(value))
+}
+
+/// Takes `tls_ca_file` out of a connection string, as an absolute path. Later commands run in other
+/// directories, and a string cannot hold every path.
+fn without_ca_file(string: &str) -> (Secret, Option<PathBuf>) {
+    let split = || {
+        let (login, server) = string.rsplit_once('@')?;
+        let (address, options) = server.split_once('?')?;
+        let mut options = Vec::from_iter(options.split('&'));
+        let at = options.iter().position(|it| it.starts_with("tls_ca_file="))?;
+        let path = std::path::absolute(options.remove(at).split_once('=')?.1).ok()?;
+        Some((format!("{login}@{address}?{}", options.join("&")).into(), Some(path)))
+    };
+    split().unwrap_or_else(|| (string.into(), None))
+}
+
+/// An empty pattern selects nothing, so it serves to empty a list.
 fn patterns(all: &[(String, String)]) -> Value {
     let entry = |(stream, topic): &(String, String)| {
         Table::from_iter([("stream".into(), literal(stream)), ("topic".into(), literal(topic))])
     };
-    Vec::from_iter(all.iter().map(entry)).into()
+    Vec::from_iter(all.iter().filter(|(stream, _)| !stream.is_empty()).map(entry)).into()
 }
 
 /// A string in which the configuration finds no reference.
@@ -342,6 +410,13 @@ fn name_the_flags(errors: ConfigErrors) -> CommandError {
 mod tests {
     use super::*;
     use crate::clear_text::CODE;
+
+    #[test]
+    fn a_relative_authority_is_saved_as_an_absolute_path() {
+        let (string, path) = without_ca_file("iggy://u:p?@@h:1?tls_ca_file=certs/ca.pem&tls=true");
+        assert_eq!(string.expose(), "iggy://u:p?@@h:1?tls=true");
+        assert_eq!(path, Some(std::env::current_dir().unwrap().join("certs/ca.pem")));
+    }
 
     #[test]
     fn a_public_cluster_without_tls_needs_the_flag() {

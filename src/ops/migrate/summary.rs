@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use super::preview::MigrationPreview;
+use super::wording::reword;
 use super::{MigrationGoal, MigrationRequest};
+use crate::config::Config;
 use crate::ops::cutover::summary::{CutoverObstacle, CutoverSummary, few};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::verify::compared_ends::NewlyCompared;
 use crate::status::losses::Loss;
+use crate::status::readiness::{CutoverConcern, CutoverReadiness};
 
 pub(crate) struct PassSummary {
     pub goal: MigrationGoal,
@@ -23,12 +27,14 @@ pub(crate) struct PassSummary {
     pub losses: Vec<Loss>,
     /// The number of the last loss that the operator accepts in this run.
     pub accepted_through: u64,
+    /// The result of the latest comparison. Its obstacles are not accepted.
+    pub differences: CutoverReadiness,
     pub cutover: Option<CutoverSummary>,
     pub failure: Option<CommandFailure>,
 }
 
 impl PassSummary {
-    pub(super) fn new(request: &MigrationRequest<'_>) -> PassSummary {
+    pub(super) fn new(request: &MigrationRequest<'_>, preview: &MigrationPreview) -> PassSummary {
         PassSummary {
             goal: request.goal,
             is_dry_run: request.is_dry_run,
@@ -40,6 +46,7 @@ impl PassSummary {
             warnings: Vec::new(),
             losses: Vec::new(),
             accepted_through: 0,
+            differences: preview.differences.clone(),
             cutover: None,
             failure: None,
         }
@@ -49,13 +56,33 @@ impl PassSummary {
         self.losses.iter().any(|loss| loss.number > self.accepted_through)
     }
 
+    pub(super) fn end(&mut self, config: &Config, outcome: Result<(), CommandFailure>) {
+        self.failure = outcome.err().map(|(exit, why)| (exit, reword(config, &why)));
+    }
+
+    /// Fails unless each difference between the clusters is accepted.
+    pub(super) fn require_no_obstacle(&self) -> Result<(), CommandFailure> {
+        let obstacles = &self.differences.obstacles;
+        let why = "do not move the clients yet, because the differences above are not accepted";
+        match obstacles.iter().any(CutoverConcern::is_failure) {
+            true => {
+                Err((Exit::Peer, "the clusters cannot be compared; repeat this command".into()))
+            }
+            false if obstacles.is_empty() => Ok(()),
+            false => Err((Exit::Findings, why.to_owned())),
+        }
+    }
+
     /// Fails unless the clients can move to the new cluster.
     pub(super) fn add_cutover(&mut self, cutover: CutoverSummary) -> Result<(), CommandFailure> {
         let cutover = self.cutover.insert(cutover);
-        cutover.failure.clone().map_or(Ok(()), Err)?;
-        if cutover.is_cut_over {
-            return Ok(());
+        if cutover.synced_groups().is_some() {
+            self.differences = cutover.readiness.clone();
         }
+        cutover.failure.clone().map_or(Ok(()), Err)?;
+        let Some((exit, _)) = cutover.obstacles.values().next() else {
+            return self.require_no_obstacle();
+        };
         // The copy was complete a moment ago, so only a producer can have put it behind.
         let writes = [CutoverObstacle::UpstreamGrows, CutoverObstacle::Behind];
         if writes.iter().any(|obstacle| cutover.obstacles.contains_key(obstacle)) {
@@ -66,12 +93,8 @@ impl PassSummary {
             );
             return Err((Exit::Findings, why));
         }
-        let mut lines = Vec::from_iter(cutover.all_obstacles().map(|(_, _, why)| why));
-        lines.push(
-            "Then repeat this command. If a remedy names an option that this command lacks, give \
-             it to `tidegate cutover migration`, in the migration's directory.",
-        );
-        Err((cutover.exit(), lines.join("\n")))
+        let causes = Vec::from_iter(cutover.obstacles.values().map(|(_, why)| &**why));
+        Err((*exit, causes.join("\n")))
     }
 
     pub fn exit(&self) -> Exit {

@@ -200,11 +200,7 @@ fn permissions_are_compared_by_name_and_synced_on_request() {
     both.down.set_user("app", "secret", &["read_stream local"]).unwrap();
     let daemon = rig.mirror();
     shown(&daemon, "obstacles", (1, "permissions"));
-    rig.says(
-        &CUTOVER,
-        1,
-        &["refused: user \"app\" has", "topic local/t", "\"absent\" are missing"],
-    );
+    rig.says(&CUTOVER, 1, &["refused: user \"app\" has", "topic local/t", "\"absent\" is missing"]);
     daemon.stop();
 
     let plain = rig.config.clone();
@@ -244,7 +240,7 @@ fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
     shown(&daemon, "warnings", (1, "users_missing"));
     drop(up);
     both.up.stop();
-    rig.says(&cutover(&["--force"]), 0, &["warning: as of 20", "\"absent\" are missing"]);
+    rig.says(&cutover(&["--force"]), 0, &["warning: as of 20", "\"absent\" is missing"]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ pub mod capture;
 mod catalog;
 pub mod config;
 pub mod iggy;
+pub mod passwords;
 pub mod pipeline;
 pub mod postgres;
 pub mod state;
@@ -18,7 +19,7 @@ use crate::pg_wire::query::Rows;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All of them.
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     ("iggy_frames", iggy::frames),
     ("iggy_records", iggy::records),
     ("iggy_relay", iggy::relay),
@@ -30,6 +31,7 @@ pub const TARGETS: [Target; 14] = [
     ("config", config::text),
     ("admin", admin::request),
     ("admin_address", address::text),
+    ("password_file", passwords::file),
     ("mirror_events", pipeline::events),
     ("capture_stream", capture::stream),
     ("capture_events", capture::events),

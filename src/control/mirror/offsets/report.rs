@@ -11,7 +11,7 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Consumer;
 use crate::status::offsets::OffsetCounts;
-use crate::status::readiness::{CutoverReadiness, kind, list};
+use crate::status::readiness::{ConcernKind, CutoverReadiness, list};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
@@ -243,21 +243,23 @@ impl Report {
         counts
     }
 
-    /// The groups that must be moved and were not, each with the cause and any advice.
-    fn unsynced_groups(&self) -> Vec<String> {
+    /// The groups that must be moved and were not, each with the cause, and again with any advice.
+    fn unsynced_groups(&self) -> Vec<(String, String)> {
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
         // A server that has restarted can go on listing a member whose client is gone.
         // The advice names its condition, because a forced cutover repeats the last report.
         let advice = "stop its members there, or delete the group there if no member is running \
                       and upstream is still reachable to supply its offsets again";
-        let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
+        let active =
+            with(OffsetSyncOutcome::Active).map(|it| (it.to_string(), format!("{it}; {advice}")));
         let advice = "it stays where that client has left it. If no client needs that position \
                       and upstream is still reachable, delete its offsets or the group at the \
                       destination, and the next sync stores upstream's. Otherwise `tidegate \
                       cutover --keep-group NAME` accepts it";
-        let used = with(OffsetSyncOutcome::Used).map(|it| format!("{it}; {advice}"));
-        self.failed_groups().chain(active).chain(used).collect()
+        let used =
+            with(OffsetSyncOutcome::Used).map(|it| (it.to_string(), format!("{it}; {advice}")));
+        self.failed_groups().map(|it| (it.clone(), it)).chain(active).chain(used).collect()
     }
 
     /// What keeps consumers from continuing at the destination where they are upstream.
@@ -265,50 +267,57 @@ impl Report {
         let mut report = CutoverReadiness::default();
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         let unsynced = self.unsynced_groups();
-        for (causes, groups) in [(&self.problems, None), (&unsynced, Some(unsynced.len()))] {
-            if !causes.is_empty() {
-                let detail = format!("offsets are not synced ({})", list(causes, "; "));
-                report.offsets_obstacle(groups, detail);
-            }
+        let describe =
+            |causes: &[String]| format!("offsets are not synced ({})", list(causes, "; "));
+        if !self.problems.is_empty() {
+            report.offsets_obstacle(None, describe(&self.problems));
+        }
+        if !unsynced.is_empty() {
+            let (seen, advised): (Vec<_>, Vec<_>) = unsynced.into_iter().unzip();
+            report.offsets_obstacle(Some(seen.len()), describe(&seen)).detail = describe(&advised);
         }
         let behind: Vec<String> = with(OffsetSyncOutcome::Behind).map(GroupReport::name).collect();
         if !behind.is_empty() {
             let names = list(&behind, ", ");
             report.warn(
-                kind::GROUPS_BEHIND,
+                ConcernKind::GroupsBehind,
                 format!("not synced until the copy catches up: {names}"),
             );
         }
         for group in &self.groups {
             if group.outcome == OffsetSyncOutcome::Ahead {
+                let seen = format!("{}, and would skip messages", group.ahead_text());
                 let fix = group.ahead_advice();
-                let seen = group.ahead_text();
-                let detail = format!("{seen}, and would skip messages: {fix}");
-                report.add_about(true, kind::GROUP_AHEAD, group.name(), detail);
+                report.add_about(true, ConcernKind::GroupAhead, group.name(), seen).advise(&fix);
             } else if !group.ahead.is_empty() {
-                report.add_about(false, kind::GROUP_AHEAD, group.name(), group.ahead_text());
+                report.add_about(false, ConcernKind::GroupAhead, group.name(), group.ahead_text());
             }
             if let count @ 1.. = group.unread_missing {
-                let detail = format!(
+                let seen = format!(
                     "{} has unread upstream messages (at least {count}) that the destination does \
-                     not hold, because of its retention or of initial_offset: let it read them \
-                     upstream",
+                     not hold, because of its retention or of initial_offset",
                     group.name()
                 );
-                report.add_about(true, kind::UNREAD_MISSING, group.name(), detail);
+                let fix = "let it read them upstream";
+                report.add_about(true, ConcernKind::UnreadMissing, group.name(), seen).advise(fix);
             }
         }
         for orphan in &self.orphans {
-            let detail = format!(
+            let seen = format!(
                 "{} does not exist upstream. At the destination it would skip the messages up to \
-                 its stored offsets, which also hold back retention: delete it there unless it \
-                 has read those messages and is still needed",
+                 its stored offsets, which also hold back retention",
                 orphan.name()
             );
-            report.warn(kind::GROUP_ONLY_AT_DESTINATION, detail);
+            let fix = "delete it there unless it has read those messages and is still needed";
+            report.add(false, ConcernKind::GroupOnlyAtDestination, seen).advise(fix);
         }
         for skip in &self.skips {
-            report.add_about(false, kind::OLD_MESSAGES_SKIPPED, skip.name.clone(), skip.detail());
+            report.add_about(
+                false,
+                ConcernKind::OldMessagesSkipped,
+                skip.name.clone(),
+                skip.detail(),
+            );
         }
         self.add_topic_concerns(&mut report);
         report
@@ -318,23 +327,26 @@ impl Report {
     fn add_topic_concerns(&self, report: &mut CutoverReadiness) {
         for (topic, count) in &self.dropped {
             let name = topic.to_string().escape_debug().to_string();
-            let detail = format!(
+            let seen = format!(
                 "upstream holds messages of {name} (at least {count}) that the destination's \
-                 retention has removed from the copy: raise the copy's limits if they are lower, \
-                 and wait until upstream has removed those messages too. If nobody needs them, \
-                 `tidegate cutover --force` accepts their loss"
+                 retention has removed from the copy"
             );
-            report.add_about(true, kind::COPIES_DROPPED, name, detail);
+            report.add_about(true, ConcernKind::CopiesDropped, name, seen).advise(
+                "raise the copy's limits if they are lower, and wait until upstream has removed \
+                 those messages too. If nobody needs them, `tidegate cutover --force` accepts \
+                 their loss",
+            );
         }
         for WiderCopy { topic, counts: (up, down), is_obstacle } in &self.wider {
-            let detail = format!(
+            let seen = format!(
                 "the partition count of {} differs, with {down} partitions at the destination and \
-                 {up} upstream, so a key's new messages can overtake its unread ones: let the \
-                 consumers read to the end upstream, or delete the extra partitions if nobody \
-                 needs their messages",
+                 {up} upstream, so a key's new messages can overtake its unread ones",
                 topic.to_string().escape_debug()
             );
-            report.add(*is_obstacle, kind::PARTITION_COUNT, detail);
+            report.add(*is_obstacle, ConcernKind::PartitionCount, seen).advise(
+                "let the consumers read to the end upstream, or delete the extra partitions if \
+                 nobody needs their messages",
+            );
         }
     }
 }

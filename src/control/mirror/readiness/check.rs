@@ -13,7 +13,7 @@ use crate::iggy_client::admin::{
 use crate::iggy_wire::grants::Grants;
 use crate::iggy_wire::users::{Ids, UserInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo};
-use crate::status::readiness::{CutoverReadiness, kind, list};
+use crate::status::readiness::{ConcernKind, CutoverReadiness, list};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mode<'a> {
@@ -21,6 +21,8 @@ pub(crate) enum Mode<'a> {
     Dry,
     /// Makes each change if the function still allows it.
     Apply(&'a dyn Fn() -> bool),
+    /// Changes only the grants of new users, because the clients have moved.
+    NewUsers,
 }
 
 /// One check of one mirror.
@@ -76,7 +78,8 @@ impl Check<'_> {
         if let Some(why) =
             done.as_ref().err().filter(|error| error.is_refusal()).map(CheckError::why)
         {
-            report.warn(kind::STREAMS_MISSING, format!("empty streams are not copied: {why}"));
+            report
+                .warn(ConcernKind::StreamsMissing, format!("empty streams are not copied: {why}"));
             done = Ok(());
         }
         if done.is_ok() {
@@ -86,16 +89,16 @@ impl Check<'_> {
             Ok(()) => {}
             Err(error) if error.is_refusal() => {
                 let detail = format!("users and permissions were not compared: {}", error.why());
-                report.add(self.plan.sync_permissions, kind::PERMISSIONS_UNCHECKED, detail);
+                report.add(self.plan.sync_permissions, ConcernKind::PermissionsUnchecked, detail);
             }
             Err(error) => {
                 let detail = format!("users cannot be compared: {}", error.why());
-                report.obstacle(kind::CHECK_FAILED, detail);
+                report.obstacle(ConcernKind::CheckFailed, detail);
             }
         }
         let detail = "standalone consumers, which are not in a group, keep their offsets only if \
                       standalone_consumers names them, because Iggy cannot list them";
-        report.warn(kind::STANDALONE_CONSUMERS, detail.to_owned());
+        report.warn(ConcernKind::StandaloneConsumers, detail.to_owned());
         (report, done.err().is_none_or(|error| error.is_refusal()))
     }
 
@@ -132,7 +135,7 @@ impl Check<'_> {
             let why = "auto_create is off, they exceed max_topics, or a name is too long";
             let names = list(&left, ", ");
             let detail = format!("the destination lacks the empty streams {names}: {why}");
-            report.warn(kind::STREAMS_MISSING, detail);
+            report.warn(ConcernKind::StreamsMissing, detail);
         }
         Ok(())
     }
@@ -165,16 +168,12 @@ impl Check<'_> {
         let (upstream, here) = monoio::join!(users(up), users(down));
         let upstream = upstream.map_err(&reading)?;
         let mut here = here.map_err(&reading)?;
-        let clients = || upstream.values().filter(|it| !it.is_root());
         let is_missing =
             |it: &&UserInfo| it.is_active && here.get(&it.name).is_none_or(|it| !it.is_active);
-        let missing = clients().filter(is_missing).map(|it| format!("{:?}", it.name));
-        let missing: Vec<String> = missing.collect();
-        if !missing.is_empty() {
-            let names = list(&missing, ", ");
-            let fix = "create them there; passwords are not copied";
-            let detail = format!("the users {names} are missing or inactive at the destination");
-            report.warn(kind::USERS_MISSING, format!("{detail}: {fix}"));
+        for UserInfo { name, .. } in upstream.values().filter(is_missing) {
+            let seen = format!("user {name:?} is missing or inactive at the destination");
+            let fix = "create it there; passwords are not copied";
+            report.add_about(false, ConcernKind::UsersMissing, name.clone(), seen).advise(fix);
         }
         here.retain(|name, it| !it.is_root() && !upstream.get(name).is_some_and(UserInfo::is_root));
         if here.is_empty() {
@@ -213,7 +212,7 @@ impl Check<'_> {
         if !local.is_empty() {
             let names = list(&local, ", ");
             let detail = format!("the users {names} can read copies, and do not exist upstream");
-            report.warn(kind::USERS_ONLY_AT_DESTINATION, detail);
+            report.warn(ConcernKind::UsersOnlyAtDestination, detail);
         }
         Ok(())
     }
@@ -229,13 +228,15 @@ impl Check<'_> {
         let name = user.name;
         let syncs = self.plan.sync_permissions;
         let mut report = CutoverReadiness::default();
-        let wanted = syncs.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
+        let is_after_move = matches!(self.mode, Mode::NewUsers);
+        let is_due = syncs && (!is_after_move || user.is_new(granted));
+        let wanted = is_due.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
             user.compare(granted, syncs, &mut report);
             return Ok(report);
         };
         let mut refusal = (!may_manage).then(|| lacking(down.key(), "manage_users"));
-        if may_manage && self.may_change() {
+        if may_manage && (is_after_move || self.may_change()) {
             let call = Request::SetGrants { user: name.into(), grants: wanted.clone() };
             let source = &*self.plan.key;
             match down.call(&call).await.map_err(CheckError::needing("manage_users")) {
@@ -248,7 +249,7 @@ impl Check<'_> {
             None => user.compare(&wanted, true, &mut report),
             Some(why) => {
                 let detail = format!("the permissions of user {name:?} cannot be synced: {why}");
-                report.obstacle(kind::PERMISSIONS, detail);
+                report.obstacle(ConcernKind::Permissions, detail);
             }
         }
         Ok(report)
@@ -304,7 +305,7 @@ async fn selected_streams(
     Ok(streams.await?.into_iter().flatten().collect())
 }
 
-async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
+pub(crate) async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
     let streams =
         try_side_by_side(ids(cluster, Request::StreamIds).await?, async |(id, stream)| {
             let topics =
@@ -324,7 +325,7 @@ async fn ids(cluster: &AdminClient, list: Request) -> Result<Ids, AdminError> {
     }
 }
 
-async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, AdminError> {
+pub(crate) async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, AdminError> {
     match cluster.call(&Request::Users).await? {
         Reply::Users(users) => {
             Ok(users.into_iter().map(|user| (user.name.clone(), user)).collect())
@@ -333,7 +334,7 @@ async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, Admi
     }
 }
 
-async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
+pub(crate) async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
     match cluster.call(&Request::Grants { user: user.into() }).await? {
         Reply::Grants(grants) => Ok(grants.normalized()),
         _ => Err(AdminError::unexpected_reply(cluster.key())),

@@ -7,7 +7,7 @@ use super::Names;
 use crate::batch::TopicName;
 
 /// The streams of one cluster by name, each with its id and the ids of its topics.
-pub(super) type IdCatalog = BTreeMap<String, (u32, BTreeMap<String, u32>)>;
+pub(crate) type IdCatalog = BTreeMap<String, (u32, BTreeMap<String, u32>)>;
 
 /// A stream and a topic in one cluster. Without an id, only wider grants apply.
 pub(super) type ResourceIds = (Option<u32>, Option<u32>);

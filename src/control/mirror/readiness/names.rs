@@ -35,7 +35,7 @@ impl Names {
         self
     }
 
-    pub(super) fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {
+    pub fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {
         let listed = self.copies.get(upstream).cloned();
         listed.or_else(|| Some(self.selection.matching(upstream)?.downstream))
     }
@@ -57,7 +57,7 @@ impl Names {
     }
 
     /// The copy of a stream that is selected as a whole.
-    pub(super) fn stream_copy_of(&self, stream: &str) -> Option<String> {
+    pub fn stream_copy_of(&self, stream: &str) -> Option<String> {
         Some(self.stream_rename(stream)?.apply(stream))
     }
 

@@ -5,7 +5,7 @@ use iggy_binary_protocol::WireStreamPermissions;
 
 use super::id_map::{IdMap, MappedResource, MappedStream, ResourceIds};
 use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
-use crate::status::readiness::{CutoverReadiness, kind, list};
+use crate::status::readiness::{ConcernKind, CutoverReadiness, list};
 
 /// The rights at each level with the names of their flags, the wider ones first.
 const STREAM_RIGHTS: [(Right, &str); 6] = [
@@ -113,8 +113,14 @@ impl User<'_> {
         let is_astray = more.reaches_messages && (less.reaches_messages || self.repeats_ids(here));
         let is_obstacle =
             (more.reaches_too_far || is_astray || is_misnumbered) && self.is_moving(here);
-        let detail = format!("user {:?} {}: {fix}", self.name, seen.join(", and "));
-        report.add(is_obstacle, kind::PERMISSIONS, detail);
+        let seen = format!("user {:?} {}", self.name, seen.join(", and "));
+        report.add(is_obstacle, ConcernKind::Permissions, seen).advise(fix);
+    }
+
+    /// Whether the grants `here` are those of a user that has just been created.
+    pub fn is_new(&self, here: &Grants) -> bool {
+        let first_flags = [Default::default(), self.upstream.global_flags()];
+        here.entries().is_empty() && first_flags.contains(&here.global_flags())
     }
 
     fn exceeds(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {

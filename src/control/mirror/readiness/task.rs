@@ -11,7 +11,7 @@ use crate::config::MirrorPlan;
 use crate::control::Control;
 use crate::control::mirror::provision::task::{MirrorTask, REPLY_GRACE};
 use crate::iggy_client::admin::{AdminClient, ClusterAdmin};
-use crate::status::readiness::{CutoverConcern, ReadinessStatus, RepeatedCheck, kind};
+use crate::status::readiness::{ConcernKind, CutoverConcern, ReadinessStatus, RepeatedCheck};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
 /// every stream.
@@ -37,7 +37,7 @@ impl ReadinessWatch {
         report.extend(own.report());
         if offsets.is_none() {
             let detail = "consumer groups are not compared: set sync_consumer_offsets = true";
-            report.warn(kind::OFFSETS_UNCHECKED, detail.to_owned());
+            report.warn(ConcernKind::OffsetsUnchecked, detail.to_owned());
         }
         Some(ReadinessStatus { checked_at: offsets.map_or(own.at, |it| it.at.min(own.at)), report })
     }
@@ -49,12 +49,16 @@ fn is_standby(plan: &MirrorPlan) -> bool {
 
 /// Logs new entries of the report, apart from those that are normal or have a finding of their own.
 pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
-    let quiet =
-        [kind::STANDALONE_CONSUMERS, kind::GROUPS_BEHIND, kind::OFFSETS, kind::CHECK_FAILED];
+    let quiet = [
+        ConcernKind::StandaloneConsumers,
+        ConcernKind::GroupsBehind,
+        ConcernKind::Offsets,
+        ConcernKind::CheckFailed,
+    ];
     for CutoverConcern { kind, detail, .. } in
         new.into_iter().filter(|it| !quiet.contains(&it.kind))
     {
-        tracing::warn!(source, kind, "before a cutover: {detail}");
+        tracing::warn!(source, kind = kind.to_string(), "before a cutover: {detail}");
     }
 }
 

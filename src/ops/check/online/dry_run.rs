@@ -12,7 +12,7 @@ use crate::config::{
     Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
     TopicPlan,
 };
-use crate::control::mirror::provision::options::{Difference, differences, options_for};
+use crate::control::mirror::provision::options::{Difference, differences};
 use crate::control::mirror::provision::preview::{Preview, Start};
 use crate::iggy_client::admin::{AdminClient, AdminError, try_side_by_side};
 use crate::iggy_wire::TopicInfo;
@@ -49,8 +49,6 @@ pub(crate) struct TopicDryRun {
     /// The partitions that are created or added.
     pub new_partitions: u32,
     pub options: Vec<OptionOutlook>,
-    /// The options of the upstream topic that the destination cluster does not have.
-    pub unknown_options: Vec<&'static str>,
     pub has_expiry: bool,
     /// Whether the upstream topic is larger than its size limit, which the copy would enforce.
     pub exceeds_size_limit: bool,
@@ -187,16 +185,12 @@ impl<'a> DryRunInput<'a> {
             changed: it.why_kept(self.plan, syncs).is_none() && problem.is_none(),
         };
         let options = found.iter().map(option).collect();
-        let destination = self.mirror.inventory.reached(&self.plan.to.key);
-        let known = destination.and_then(|answers| answers.options.as_ref());
-        let unknown_options = up.zip(known).map(|(up, known)| options_for(up, known).1);
         TopicDryRun {
             name: name.clone(),
             action,
             problem,
             new_partitions,
             options,
-            unknown_options: unknown_options.unwrap_or_default(),
             has_expiry: up.is_some_and(|it| !matches!(it.message_expiry, 0 | u64::MAX)),
             exceeds_size_limit: up.is_some_and(|it| it.max_size != 0 && it.size > it.max_size),
             stored_bytes: up.map_or(0, |it| it.size),
