@@ -8,6 +8,14 @@ use std::sync::Arc;
 use super::plan::TopicPlan;
 use crate::batch::TopicName;
 
+/// A mirror holds a numeric id for a moment with an object that has this name and then the id.
+pub(crate) const PLACEHOLDER_PREFIX: &str = "tidegate.placeholder.";
+
+/// Whether this is the name of a placeholder, which no pattern selects.
+pub(crate) fn is_placeholder(name: &str) -> bool {
+    name.strip_prefix(PLACEHOLDER_PREFIX).is_some_and(|id| id.parse::<u32>().is_ok())
+}
+
 /// The default of `max_topics`.
 pub(crate) const DEFAULT_MAX_TOPICS: u32 = 4096;
 
@@ -195,7 +203,8 @@ impl Selection {
     /// caller looks there first. With a prefix, a name of the copy may be too long for Iggy.
     pub fn matching(&self, upstream: &TopicName) -> Option<TopicPlan> {
         let entry = self.patterns.iter().find(|entry| entry.pattern.matches(upstream))?;
-        let copy = (!self.excludes(upstream)).then(|| entry.plan(upstream));
+        let copy = (!self.excludes(upstream) && !is_placeholder(&upstream.topic))
+            .then(|| entry.plan(upstream));
         // A name that consists of the prefix alone is no copy of anything.
         copy.filter(|it| !it.downstream.stream.is_empty() && !it.downstream.topic.is_empty())
     }

@@ -71,7 +71,7 @@ pub enum Request {
     CreateTopic {
         stream: Arc<str>,
         topic: Arc<str>,
-        /// Number of partitions, 1 to 1000.
+        /// Number of partitions, at most 1000.
         partitions: u32,
         /// Options the server's catalogue knows.
         options: Vec<TopicOption>,
@@ -156,9 +156,9 @@ pub enum Request {
     Grants { user: Arc<str> },
     /// Replaces all permissions of the user.
     SetGrants { user: Arc<str>, grants: Grants },
-    /// Only a benchmark deletes a stream, and only one that it has created.
+    /// Only a benchmark's own stream and a placeholder are ever deleted.
     DeleteStream { stream: Arc<str> },
-    /// Only a benchmark and `tidegate prune` delete a topic.
+    /// Apart from placeholders, only a benchmark and `tidegate prune` delete a topic.
     DeleteTopic { stream: Arc<str>, topic: Arc<str> },
     /// → [`Reply::QueryBody`]: the statistics of the node.
     Stats,

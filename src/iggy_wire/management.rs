@@ -90,6 +90,7 @@ impl fmt::Display for Consumer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
 pub struct GroupInfo {
+    pub id: u32,
     pub name: String,
     pub members: u32,
     /// The server keeps [`Consumer::External`] offsets too.
@@ -254,7 +255,8 @@ pub(super) fn groups(dialect: Dialect, payload: &[u8]) -> Result<Reply, WireErro
     let mut rest = Reader::new(payload);
     let mut groups = Vec::new();
     while !rest.rest().is_empty() {
-        rest.array::<8>("group id and partition count")?;
+        let id = rest.u32("group id")?;
+        rest.u32("group partition count")?;
         let members = rest.u32("group member count")?;
         let name = rest.short("group name")?;
         let text = std::str::from_utf8(name).ok().filter(|text| !text.is_empty());
@@ -264,7 +266,7 @@ pub(super) fn groups(dialect: Dialect, payload: &[u8]) -> Result<Reply, WireErro
             expected: "1 to 255 bytes of UTF-8",
         })?;
         let may_be_external = dialect == Dialect::V010;
-        groups.push(GroupInfo { name: text.to_owned(), members, may_be_external });
+        groups.push(GroupInfo { id, name: text.to_owned(), members, may_be_external });
     }
     Ok(Reply::Groups(groups))
 }

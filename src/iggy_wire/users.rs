@@ -24,6 +24,8 @@ const ACTIVE: u8 = 1;
 #[allow(missing_docs, reason = "the members have the names that Iggy gives them")]
 pub struct UserInfo {
     pub id: u32,
+    /// Microseconds since the Unix epoch.
+    pub created_at: u64,
     pub name: String,
     /// An inactive user cannot log in.
     pub is_active: bool,
@@ -44,9 +46,10 @@ pub(super) fn users(dialect: Dialect, body: &[u8]) -> Result<Vec<UserInfo>, Wire
     let mut users = Vec::new();
     while !rest.rest().is_empty() {
         let id = rest.u32("user id")?;
-        rest.u64("user creation time")?;
+        let created_at = rest.u64("user creation time")?;
         let is_active = rest.u8("user status")? == ACTIVE;
-        users.push(UserInfo { id, is_active, name: name_and_options(dialect, &mut rest)? });
+        let name = name_and_options(dialect, &mut rest)?;
+        users.push(UserInfo { id, created_at, name, is_active });
     }
     Ok(users)
 }

@@ -1,5 +1,6 @@
 //! The broker's metadata: its streams, topics, partitions and consumer groups, which can be looked
-//! up by name or by numeric id. As on a real server, the id of a deleted object is reused at once.
+//! up by name or by numeric id. As on a real server, the id of a deleted stream or topic is reused
+//! at once, and that of a group never.
 
 use std::collections::HashMap;
 
@@ -18,6 +19,7 @@ use super::options::TopicOptions;
 pub struct Slots<T> {
     slots: Vec<Option<(WireName, T)>>,
     ids: HashMap<String, u32>,
+    reuses_ids: bool,
 }
 
 /// A stream.
@@ -92,17 +94,19 @@ pub struct Group {
 
 impl<T> Default for Slots<T> {
     fn default() -> Self {
-        Slots { slots: Vec::new(), ids: HashMap::new() }
+        Slots { slots: Vec::new(), ids: HashMap::new(), reuses_ids: true }
     }
 }
 
 impl<T> Slots<T> {
-    /// Puts `value` into the lowest free slot; `None` when the name is taken.
+    /// Puts `value` into the lowest free slot, or into a new one if ids are not reused; `None` when
+    /// the name is taken.
     pub fn insert(&mut self, name: WireName, value: T) -> Option<u32> {
         if self.ids.contains_key(name.as_str()) {
             return None;
         }
-        let free = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
+        let reused = self.reuses_ids.then(|| self.slots.iter().position(Option::is_none));
+        let free = reused.flatten().unwrap_or(self.slots.len());
         let id = u32::try_from(free).ok()?;
         self.ids.insert(name.as_str().to_owned(), id);
         if free == self.slots.len() {
@@ -207,7 +211,7 @@ impl Stream {
 impl Topic {
     /// A topic without messages.
     pub fn new(created_at: u64, partitions: u32, options: TopicOptions) -> Topic {
-        let groups = Slots::default();
+        let groups = Slots { reuses_ids: false, ..Slots::default() };
         let mut topic =
             Topic { created_at, options, partitions: Vec::new(), groups, round_robin: 0 };
         topic.add_partitions(partitions, created_at);

@@ -315,6 +315,7 @@ impl Control {
         grants: &[&str],
     ) -> Result<(), ControlError> {
         let unknown = || ControlError::Refused(format!("an unknown name in {grants:?}"));
+        self.core().user_created_at.entry(name.to_owned()).or_insert_with(unix_micros);
         self.core().set_user(name, password, grants).ok_or_else(unknown)
     }
 

@@ -105,6 +105,8 @@ pub struct Core {
     pub(super) tokens: Slots<(String, u64)>,
     /// By user id. A user without an entry may do everything.
     pub(super) grants: HashMap<u32, Grants>,
+    /// The creation time of each user that was added after the start, by name.
+    pub(super) user_created_at: HashMap<String, u64>,
     pub(super) commit: u64,
     pub(super) faults: FaultTable,
     pub(super) starting_until: u64,
@@ -166,6 +168,7 @@ impl Core {
             replicas: BTreeMap::new(),
             tokens,
             grants: HashMap::new(),
+            user_created_at: HashMap::new(),
             commit: 0,
             faults: FaultTable::default(),
             starting_until: 0,

@@ -77,7 +77,8 @@ impl Core {
     fn user_row(&self, id: u32) -> Option<Vec<u8>> {
         let username = WireName::new(self.settings.users.get(id as usize)?.0.as_str()).ok()?;
         let options = WireOptions::empty();
-        let row = UserResponse { id, created_at: 0, status: 1, username, options }.to_bytes();
+        let created_at = self.user_created_at.get(username.as_str()).copied().unwrap_or(0);
+        let row = UserResponse { id, created_at, status: 1, username, options }.to_bytes();
         // On 0.10 the row ends with an empty block of derived options.
         let derived: &[u8] = if self.speaks_0_10() { &[0; 4] } else { &[] };
         Some([&row[..], derived].concat())

@@ -34,7 +34,9 @@ pub(crate) async fn examine<'a>(
         others.filter(|it| it.to.key == source.to.key).map(|it| self::names(it)).collect();
     let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
     let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
-    let check = Check { plan: source, names, others: &others, moving: Some(&moving), mode };
+    let moved_users = &RefCell::default();
+    let check =
+        Check { plan: source, names, others: &others, moving: Some(&moving), mode, moved_users };
     let rules = Rules { follows: source.follows_history(), ..rules };
     let rules = rules.with_standalone(&source.standalone_consumers);
     let copies = &RefCell::new(copies);

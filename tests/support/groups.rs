@@ -3,11 +3,14 @@
 //! [`Groups`] is one session with its own encoders, so it does not share the product's mistakes. It
 //! talks to one node, which must lead. Its memberships end when it is dropped.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
 use bytes::Bytes;
-use iggy_binary_protocol::responses::consumer_groups::GetConsumerGroupsResponse;
+use iggy_binary_protocol::responses::consumer_groups::{
+    ConsumerGroupResponse, GetConsumerGroupsResponse,
+};
 use iggy_binary_protocol::{WireDecode, WireEncode, WireIdentifier, codes};
 use tidegate::batch::TopicName;
 use tidegate::iggy_wire::ServerError;
@@ -77,8 +80,30 @@ impl Groups {
     }
 
     pub fn has_stream(&mut self, name: &str) -> bool {
-        let get = (OP_NON_REPLICATED, codes::GET_STREAM_CODE);
-        self.ask(get, 0, &named(name)).is_ok_and(|it| !it.is_empty())
+        self.stream_id(name).is_some()
+    }
+
+    pub fn stream_id(&mut self, name: &str) -> Option<u32> {
+        self.id(codes::GET_STREAM_CODE, &named(name))
+    }
+
+    pub fn topic_id(&mut self, topic: &TopicName) -> Option<u32> {
+        self.id(codes::GET_TOPIC_CODE, &ids(topic))
+    }
+
+    fn id(&mut self, lookup: u32, body: &[u8]) -> Option<u32> {
+        let reply = self.ask((OP_NON_REPLICATED, lookup), 0, body).ok()?;
+        Some(u32::from_le_bytes(*reply.first_chunk()?))
+    }
+
+    pub fn group_ids(&mut self, topic: &TopicName) -> BTreeMap<String, u32> {
+        self.rows(topic).iter().map(|it| (it.name.to_string(), it.id)).collect()
+    }
+
+    fn rows(&mut self, topic: &TopicName) -> Vec<ConsumerGroupResponse> {
+        let list = (OP_NON_REPLICATED, codes::GET_CONSUMER_GROUPS_CODE);
+        let body = self.ask(list, 0, &ids(topic)).unwrap_or_default();
+        GetConsumerGroupsResponse::decode_from(&body).expect("groups").groups
     }
 
     /// Gives the topic another name in its stream.
@@ -101,9 +126,7 @@ impl Groups {
 
     /// Names and member counts, sorted.
     pub fn list(&mut self, topic: &TopicName) -> Vec<(String, u32)> {
-        let list = (OP_NON_REPLICATED, codes::GET_CONSUMER_GROUPS_CODE);
-        let body = self.ask(list, 0, &ids(topic)).unwrap_or_default();
-        let rows = GetConsumerGroupsResponse::decode_from(&body).expect("groups").groups;
+        let rows = self.rows(topic);
         let mut all: Vec<_> =
             rows.iter().map(|it| (it.name.to_string(), it.members_count)).collect();
         all.sort();

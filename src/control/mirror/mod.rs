@@ -11,6 +11,7 @@ mod dropped;
 pub(crate) mod feeds;
 pub(crate) mod hedged_link;
 pub(crate) mod held_topics;
+mod numeric_ids;
 pub(crate) mod offsets;
 pub(crate) mod partition_search;
 pub(crate) mod provision;

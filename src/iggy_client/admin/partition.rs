@@ -13,6 +13,7 @@ use crate::batch::TopicName;
 use crate::config::budget::OVERSIZE_PERMIT_BYTES;
 use crate::iggy_client::event::CallError;
 use crate::iggy_client::link::{SharedLink, refusal};
+use crate::iggy_wire::v08::MAX_POLL_MESSAGES;
 use crate::iggy_wire::{
     PollFrom, Polled, Record, Relay, Reply, Request, SendTo, ServerError, TopicInfo, Verify,
 };
@@ -69,6 +70,12 @@ impl<'a> PartitionClient<'a> {
     /// trip to this cluster.
     pub fn poll_bytes(&self) -> u64 {
         self.client.poll_window.poll_bytes()
+    }
+
+    /// The most messages that the server returns for one poll, if it has such a limit.
+    pub fn max_poll_messages(&self) -> Option<u32> {
+        let dialect = self.client.link().server_dialect()?;
+        dialect.is_translated().then_some(MAX_POLL_MESSAGES)
     }
 
     pub async fn poll(&self, from: PollFrom, count: u32) -> Result<Polled, AdminError> {

@@ -43,13 +43,14 @@ fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
     let mut rng = fastrand::Rng::with_seed(1);
     for _ in 0..300 {
         let info = |_| GroupInfo {
+            id: rng.u32(..),
             name: "é".repeat(rng.usize(1..128)),
             members: rng.u32(..),
             may_be_external: false,
         };
         let infos: Vec<_> = (0..3).map(info).collect();
         let row = |info: &GroupInfo| ConsumerGroupResponse {
-            id: 1,
+            id: info.id,
             partitions_count: 2,
             members_count: info.members,
             name: WireName::new(info.name.as_str()).unwrap(),

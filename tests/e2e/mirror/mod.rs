@@ -24,6 +24,7 @@ mod losses;
 mod majority;
 mod node_status;
 mod nodes;
+mod numeric_ids;
 mod offsets;
 mod old_server;
 mod outage;

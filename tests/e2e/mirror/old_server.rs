@@ -8,7 +8,8 @@ use tidegate::loopback::{Fault, Message, Restart, Scope, ServerVersion, Times};
 
 use super::{Rig, THEN, each, limit, ready, source, text, write};
 use crate::support::{
-    Config, Daemon, Gateway, Groups, Loopbacks, Versions, Workload, eventually, throughout, when,
+    Config, Daemon, Gateway, Groups, Loopbacks, Proxy, Versions, Workload, eventually, throughout,
+    when,
 };
 
 /// A mirror of one topic, whose upstream broker speaks 0.8.
@@ -373,4 +374,20 @@ fn iggy_0_7_is_untested_and_0_6_is_refused() {
 
     up.old_behaviour(|old| old.older_release = Some("0.6.0"));
     migration.fails_with(&["check"], "Iggy 0.6.0, whose messages have another layout");
+}
+
+#[test]
+fn verify_reads_the_copy_once_although_upstream_limits_its_replies() {
+    let Some(mut migration) = Migration::new("a comparison with 0.8", 1) else { return };
+    let rig = &mut migration.rig;
+    rig.write(0, 0..8_000);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    daemon.stop();
+    let stored = rig.pair.down.topic(&rig.topic).expect("the copy").size;
+    let proxy = Proxy::start(&rig.pair.down.address());
+    rig.set(|config| config.down_addresses(&[proxy.address().to_string()]));
+    migration.succeeds(&["verify"]);
+    let sent = proxy.reply_bytes() as u64;
+    assert!((stored * 9 / 10..stored * 12 / 10).contains(&sent), "{sent} of {stored} bytes");
 }

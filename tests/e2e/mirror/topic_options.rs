@@ -40,3 +40,19 @@ fn a_longer_expiry_is_reported_until_it_is_synced() {
     daemon.stop();
     rig.assert_exact();
 }
+
+#[test]
+fn an_existing_empty_topic_has_upstreams_limits_before_its_first_message() {
+    let rig = Rig::new(&Pair::start(), 1);
+    let rig = rig.with(|it| it.source("sync_topic_options", true).source("reset_grace", "10m"));
+    let mut up = Groups::at(&rig.pair.up.address());
+    up.set_option(&rig.topic, "message_expiry", HOUR);
+    up.set_option(&rig.topic, "max_topic_size", 1 << 30);
+    rig.pair.down.create_topic(&rig.topic, 1);
+    rig.write(0, 0..10);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    let copy = rig.pair.down.topic(&rig.topic).expect("the copy");
+    assert_eq!((copy.message_expiry, copy.max_size), (HOUR, 1 << 30));
+    daemon.stop();
+}

@@ -1,5 +1,6 @@
 //! The readiness report in `plan`, status and `cutover`, and what a mirror copies for it.
 
+use iggy_binary_protocol::codes;
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
 use tidegate::loopback::ServerVersion;
@@ -224,6 +225,30 @@ fn permissions_are_compared_by_name_and_synced_on_request() {
     assert_eq!(kinds(&report["readiness"]["warnings"]), ["users_missing", "standalone_consumers"]);
     both.up.set_user("iggy", "iggy", &["read_streams"]).unwrap();
     rig.says(&CUTOVER, 0, &["warning: users and permissions were not compared", "read_users"]);
+}
+
+#[test]
+fn an_older_account_loses_only_rights_that_upstream_has_shown() {
+    let Some(both) = Loopbacks::start("rights that were never moved") else { return };
+    let mut rig = standby(&both.pair, 5);
+    rig.config = rig.config.clone().source("sync_permissions", true);
+    rig.pair.down.create_topic(&rig.topic, 1);
+    let reads = format!("read_stream {}", rig.topic.stream);
+    // After a failback, the destination has the original account.
+    both.down.set_user("app", "secret", &[&reads, "manage_users"]).unwrap();
+    both.up.set_user("app", "secret", &[]).unwrap();
+    let daemon = rig.mirror();
+    shown(&daemon, "obstacles", (1, "permissions"));
+    rig.says(&CUTOVER, 1, &["has the global manage_users", "never have been moved"]);
+
+    both.up.set_user("app", "secret", &[&reads, "manage_users"]).unwrap();
+    shown(&daemon, "obstacles", (0, "permissions"));
+    assert_eq!(both.down.requests(codes::UPDATE_PERMISSIONS_CODE), 0);
+    both.up.set_user("app", "secret", &[]).unwrap();
+    eventually(LIMIT, "the revocation", || {
+        when(both.down.requests(codes::UPDATE_PERMISSIONS_CODE) == 1)
+    });
+    rig.says(&CUTOVER, 0, &[]);
 }
 
 #[test]

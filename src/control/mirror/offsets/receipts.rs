@@ -186,7 +186,7 @@ mod tests {
     }
 
     fn read(names: Vec<String>) -> Receipts {
-        let info = |name| GroupInfo { name, members: 0, may_be_external: false };
+        let info = |name| GroupInfo { id: 0, name, members: 0, may_be_external: false };
         let groups: Vec<_> = names.into_iter().map(info).collect();
         Receipts::of(&Consumer::Group("billing".into()), &groups)
     }
@@ -206,7 +206,8 @@ mod tests {
         let consumer = Consumer::Group("billing".into());
         let offsets = Offsets::from([(key(0), Some(10))]);
         assert_eq!(Receipts::of_skips(&consumer, &[]).replace(&[&offsets]).missing, [golden]);
-        let groups = [GroupInfo { name: golden.to_owned(), members: 0, may_be_external: false }];
+        let groups =
+            [GroupInfo { id: 0, name: golden.to_owned(), members: 0, may_be_external: false }];
         assert!(Receipts::of(&consumer, &groups).is_empty());
         assert!(unowned(&groups, &[consumer]).is_empty());
         assert_eq!(unowned(&groups, &[]), [golden]);

@@ -128,6 +128,7 @@ impl Servers {
     fn answer(&mut self, side: Side, call: Request) -> Ending {
         self.calls.push((side, call.clone()));
         let info = |(name, it): (&String, &Group)| GroupInfo {
+            id: 0,
             name: name.clone(),
             members: it.consumers + u32::from(it.is_joined),
             may_be_external: false,
@@ -475,7 +476,7 @@ fn large_pass(cancel_after: usize) -> (Report, usize) {
                     let group = |number| {
                         let name = format!("g{number}");
                         let is_joined = joined.contains(&(topic.clone(), name.as_str().into()));
-                        GroupInfo { name, members: is_joined.into(), may_be_external: false }
+                        GroupInfo { id: 0, name, members: is_joined.into(), may_be_external: false }
                     };
                     Reply::Groups((0..5).map(group).collect())
                 }

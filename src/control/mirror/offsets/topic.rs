@@ -12,13 +12,14 @@ use super::report::{GroupReport, OffsetSyncOutcome, Report, Skip, WiderCopy, des
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::mirror::dropped::dropped_messages;
+use crate::control::mirror::numeric_ids::create_groups;
 use crate::control::mirror::provision::Side;
 use crate::iggy_client::admin::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::management::{Consumer, GroupInfo};
 
 /// Groups whose names begin so are this program's marks.
-const OWN_PREFIX: &str = "tidegate.";
+pub(crate) const OWN_PREFIX: &str = "tidegate.";
 /// The most groups of one topic that are moved at once. Each may store an offset in the same
 /// partition, and a replicated partition of 0.9 queues only so many writes.
 const GROUPS_AT_ONCE: usize = 32;
@@ -123,7 +124,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             }
             groups => groups?,
         };
-        self.handle_groups(groups);
+        self.handle_groups(groups.clone());
         let has_feeds = !self.partitions.is_empty();
         let is_halted = has_feeds && self.copied().next().is_none();
         self.read_offsets().await?;
@@ -144,6 +145,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         }
         self.handle_shortened_logs(&original);
         let mut there = self.list_groups(Side::Downstream).await?;
+        self.keep_group_ids(&groups, &there).await?;
         self.delete_unowned_receipts(&mut there).await?;
         self.handle_members(&there);
         let groups = std::mem::take(&mut self.groups);
@@ -154,6 +156,20 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         }
         self.groups = advanced.into_iter().flatten().collect();
         Ok(())
+    }
+
+    /// Creates the missing groups that can get upstream's ids, before any receipt takes one.
+    async fn keep_group_ids(
+        &self,
+        originals: &[GroupInfo],
+        there: &[GroupInfo],
+    ) -> Result<(), TopicStop> {
+        if self.pass.rules.is_dry || !self.topic.is_one() {
+            return Ok(());
+        }
+        let destination = self.pass.scope.destination;
+        let create = create_groups(destination, &self.topic.downstream, originals, there);
+        self.pass.request(create).await.map_err(|why| TopicStop::Interrupted(Side::Downstream, why))
     }
 
     /// Deletes the receipts of consumers that are gone, and takes them out of the destination's
@@ -336,7 +352,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     }
 
     fn handle_groups(&mut self, groups: Vec<GroupInfo>) {
-        for GroupInfo { name, members, may_be_external } in groups {
+        for GroupInfo { name, members, may_be_external, .. } in groups {
             if !name.starts_with(OWN_PREFIX) {
                 let mut group = self.group(Consumer::Group(name.as_str().into()));
                 group.may_be_external = may_be_external;

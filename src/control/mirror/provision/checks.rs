@@ -9,7 +9,7 @@ use super::Notice;
 use super::loop_guard::{LoopGuard, LoopGuardDecision, LoopGuardStep, TopicFacts};
 use super::mark::Origin;
 use super::option_sync::OptionSync;
-use super::options::{accepts_other_messages, differences};
+use super::options::{accepts_other_messages, differences, fits_limits};
 use super::records::ControlRecords;
 use super::start_time::{StartQuery, StartTimeProgress};
 use super::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
@@ -146,6 +146,11 @@ impl Checks {
         let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
         let syncs = self.plan.sync_topic_options.unwrap_or(topic.is_discovered);
         checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan, syncs);
+        let is_first_round = topic.found_at.is_none() || topic.added.is_empty();
+        let upstream = topic.upstream.as_ref().filter(|_| is_first_round);
+        if upstream.is_some_and(|upstream| fits_limits(upstream, info, now.wall)) {
+            checks.options.skip_grace(now.mono);
+        }
         checks.trimmed = TrimmedPartitions::of(topic.upstream.as_ref(), info);
     }
 

@@ -15,6 +15,8 @@ const MAX_REQUESTS: usize = MAX_CALLERS / 2;
 const MAX_CREATED_PARTITIONS: u32 = 64;
 /// A topic counts as at least this many partitions, because its creation has a cost of its own.
 const MIN_PARTITIONS: u32 = 4;
+/// The most creations in flight.
+pub(super) const MAX_CREATED_TOPICS: usize = (MAX_CREATED_PARTITIONS / MIN_PARTITIONS) as usize;
 
 /// The requests by the index of their topic.
 #[derive(Default)]

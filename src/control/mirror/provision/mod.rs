@@ -15,6 +15,7 @@
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
 mod checks;
+mod creations;
 pub(crate) mod deleted;
 mod departures;
 mod endings;

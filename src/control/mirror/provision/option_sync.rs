@@ -1,8 +1,9 @@
 //! Decides when a destination's options are updated, and describes the differences that remain.
 //!
 //! A lower limit deletes messages, and a lagging upstream node may show an old one. It is therefore
-//! applied only after upstream has shown it for `reset_grace`. Each request changes one option, so
-//! that a refusal holds back no other.
+//! applied only after upstream has shown it for `reset_grace`, unless the topic's first round finds
+//! that it deletes nothing yet. Each request changes one option, so that a refusal holds back no
+//! other.
 //!
 //! With `"append"` or `"balanced"`, and without `sync_topic_options`, limits are only raised.
 //! Nothing is updated while the copy holds another writer's messages, or after the upstream topic
@@ -51,6 +52,11 @@ impl OptionSync {
                 known.unwrap_or(TrackedDifference { difference, why_kept, due, outcome: None });
             self.known.insert(tracked.difference.key, tracked);
         }
+    }
+
+    /// Ends the wait of the lower limits that have not been sent yet.
+    pub fn skip_grace(&mut self, now: Millis) {
+        self.known.values_mut().filter(|it| it.outcome.is_none()).for_each(|it| it.due = now);
     }
 
     /// Selects the next update, if one is due.

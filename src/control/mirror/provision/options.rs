@@ -7,6 +7,7 @@ use std::fmt;
 
 use crate::config::{MirrorPlan, OnNonemptyDestination, Partitions};
 use crate::iggy_wire::{TopicInfo, TopicOption};
+use crate::time::UnixMicros;
 
 /// The keys that are copied, in the order they are sent. Preallocation is left to the server, and
 /// the partition count is an argument.
@@ -21,6 +22,13 @@ const COPIED: [&str; 9] = [
     "messages_required_to_save",
     "size_of_messages_required_to_save",
 ];
+
+/// The segment size of a new topic by default, and the least one that a server accepts.
+const DEFAULT_SEGMENT: u64 = 1 << 30;
+const MIN_SEGMENT: u64 = 1 << 20;
+/// The segments into which a partition's share of a small size limit is divided. Retention removes
+/// whole segments, so with fewer the copy would keep much less than its limit allows.
+const SEGMENTS_PER_LIMIT: u64 = 8;
 
 /// The options for creating the topic, and the keys of those that the destination does not support.
 pub fn options_for(
@@ -55,7 +63,12 @@ fn value_of(topic: &TopicInfo, key: &str) -> Option<String> {
             _ => None,
         },
         (None, "message_expiry") => number(topic.message_expiry),
-        (None, "max_topic_size") => number(topic.max_size),
+        // Iggy 0.8 has no segment size per topic, and later servers refuse a limit below theirs.
+        (None, "max_topic_size") if topic.max_size != 0 => number(topic.max_size.max(MIN_SEGMENT)),
+        (None, "segment_size") if (1..DEFAULT_SEGMENT).contains(&topic.max_size) => {
+            let share = topic.max_size / u64::from(topic.partitions_count.max(1));
+            number((share / SEGMENTS_PER_LIMIT / MIN_SEGMENT).max(1) * MIN_SEGMENT)
+        }
         _ => None,
     }
 }
@@ -78,6 +91,13 @@ pub(crate) fn differences(upstream: &TopicInfo, destination: &TopicInfo) -> Vec<
         (upstream != destination).then_some(Difference { key, upstream, destination })
     };
     COPIED.into_iter().filter_map(compare).collect()
+}
+
+/// Whether the destination would keep all its messages for now, if it had upstream's limits.
+pub(super) fn fits_limits(upstream: &TopicInfo, destination: &TopicInfo, now: UnixMicros) -> bool {
+    let TopicInfo { message_expiry, max_size, .. } = *upstream;
+    let limited = TopicInfo { message_expiry, max_size, ..destination.clone() };
+    destination.is_unwritten() || !limited.may_have_removed_any(now)
 }
 
 /// Whether the mirror starts a copy in a partition that holds messages.
@@ -216,6 +236,27 @@ mod tests {
         let expected =
             expected.map(|(text, updatable, lowers)| (text.to_owned(), updatable, lowers));
         assert_eq!(found.iter().map(facts).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_small_size_limit_without_a_segment_size_gets_one_that_fits() {
+        const MIB: u64 = 1 << 20;
+        let created = |upstream: &TopicInfo| -> Vec<u64> {
+            let (kept, _) = options_for(upstream, &keys(&["max_topic_size", "segment_size"]));
+            kept.iter().map(|option| option.value.parse().unwrap()).collect()
+        };
+        for (max_size, partitions_count, expected) in [
+            (256 * MIB, 1, &[256 * MIB, 32 * MIB][..]),
+            (100_000_000, 3, &[100_000_000, 3 * MIB]),
+            (1000, 1, &[MIB, MIB]),
+            (1024 * MIB, 1, &[1024 * MIB]),
+            (u64::MAX, 1, &[u64::MAX]),
+            (0, 1, &[]),
+        ] {
+            assert_eq!(created(&TopicInfo { max_size, partitions_count, ..topic(&[]) }), expected);
+        }
+        let own = TopicInfo { max_size: 256 * MIB, ..topic(&[("segment_size", "2097152")]) };
+        assert_eq!(created(&own), [256 * MIB, 2 * MIB]);
     }
 
     #[test]

@@ -465,7 +465,13 @@ impl ProvisionRounds {
     }
 
     /// The round has failed. It starts again from the lookups after a back-off.
-    fn retry(&mut self, now: Now, topic: &mut ProvisionedTopic, reason: Reason, detail: String) {
+    pub fn retry(
+        &mut self,
+        now: Now,
+        topic: &mut ProvisionedTopic,
+        reason: Reason,
+        detail: String,
+    ) {
         self.answer_feeds(topic, Err(&detail));
         topic.changed = false;
         let due = now.mono + topic.backoff.failed(&mut self.rng);

@@ -16,6 +16,7 @@ use futures_util::future::{self, Either};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
+use super::creations::{Creations, TopicOutcome};
 use super::notice_log::log_notice;
 use super::watched::WatchedReplies;
 use super::{NewFeed, NextCall, Output, Provisioner, Sharing, Side};
@@ -35,8 +36,6 @@ use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome};
 use crate::coordination::{Record, Unit};
 use crate::iggy_client::admin::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
-use crate::iggy_client::event::CallError;
-use crate::iggy_wire::Reply;
 use crate::ingest::iggy::evidence::Evidence;
 use crate::ingest::iggy::watcher::TopicChange;
 use crate::os::notify::{Latch, Notify};
@@ -650,7 +649,7 @@ async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: 
 
 /// The end of something that the provisioner has asked for.
 enum Completion {
-    Answered(TopicPlan, Result<Reply, CallError>),
+    Answered(Vec<TopicOutcome>),
     Listed(ListingResult),
     /// The existing topic with the nearest name, by missing topic.
     Similar(BTreeMap<TopicName, TopicName>),
@@ -665,6 +664,8 @@ async fn provision(
     generation: u64,
     has_stepped: &Notify,
 ) {
+    let [upstream, destination] = clusters;
+    let creations = Creations::new(upstream, destination);
     let mut in_flight = FuturesUnordered::new();
     // A step after the end could add a feed to a shard that has removed the source.
     while !source.ending.is_set() {
@@ -674,13 +675,11 @@ async fn provision(
             let now = control.clock.now();
             machine.is_cut_over = control.commands.is_cut_over(&source.plan.key);
             if let Some(listing) = machine.poll_listing(now) {
-                let upstream = &clusters[Side::Upstream as usize];
                 let listed = listing.refresh_and_identify(upstream, fastrand::u64(..));
                 in_flight.push(listed.map(Completion::Listed).boxed_local());
             }
             let missing = machine.typos().take_unasked();
             if !missing.is_empty() {
-                let upstream = &clusters[Side::Upstream as usize];
                 let similar = async move { similar_topics(upstream, &missing).await };
                 in_flight.push(similar.map(Completion::Similar).boxed_local());
             }
@@ -690,14 +689,13 @@ async fn provision(
                     NextCall::Sleep(until) => break until,
                     NextCall::Ask { topic, side, call } => {
                         asks_destination |= side == Side::Downstream;
-                        let cluster = &clusters[side as usize];
-                        let ask = async move {
-                            Completion::Answered(topic, cluster.attempt(&call).await)
-                        };
-                        in_flight.push(ask.boxed_local());
+                        let ask = creations.submit(topic, side, call);
+                        in_flight.extend(ask.map(|it| it.map(Completion::Answered).boxed_local()));
                     }
                 }
             };
+            let batch = creations.poll_batch(now, machine);
+            in_flight.extend(batch.map(|it| it.map(Completion::Answered).boxed_local()));
             // The records must be on disk before a request goes to the destination. Until then the
             // save waits for the pending upstream lookups, so that one write covers all of them.
             let is_due = asks_destination || !machine.awaits_first_sights();
@@ -725,6 +723,7 @@ async fn provision(
     has_stepped.notify();
     // A change that is in flight gets its reply, so that it does not take effect after a reload.
     while in_flight.next().await.is_some() {}
+    creations.end_turn().await;
 }
 
 /// Makes the requests that measure the lag, over the provisioner's connection to upstream.
@@ -751,14 +750,23 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
     let Some(machine) = machine.as_mut() else { return };
     let now = control.clock.now();
     match completion {
-        Completion::Answered(topic, answer) => {
-            if machine.answer_lacks_partitions(&topic, &answer) {
-                let statuses = control.shards.statuses();
-                let feeds = statuses.iter().flat_map(|status| &status.feeds);
-                machine.copied(source.feeds.borrow().copied(feeds));
+        Completion::Answered(outcomes) => {
+            for (topic, outcome) in outcomes {
+                let answer = match outcome {
+                    Ok(answer) => answer,
+                    Err(error) => {
+                        machine.handle_unsent(now, &topic, &error);
+                        continue;
+                    }
+                };
+                if machine.answer_lacks_partitions(&topic, &answer) {
+                    let statuses = control.shards.statuses();
+                    let feeds = statuses.iter().flat_map(|status| &status.feeds);
+                    machine.copied(source.feeds.borrow().copied(feeds));
+                }
+                source.read_shared_positions(control, machine, &topic);
+                machine.handle_answer(now, &topic, answer);
             }
-            source.read_shared_positions(control, machine, &topic);
-            machine.handle_answer(now, &topic, answer);
         }
         Completion::Similar(found) => machine.typos().handle_similar(found),
         Completion::Listed(listed) => {

@@ -1,5 +1,6 @@
 //! Reads the streams and users of both clusters, and makes the changes that the mirror allows.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Names;
@@ -7,6 +8,7 @@ use super::id_map::{IdCatalog, IdMap, Mirrors};
 use super::permissions::{User, reads_copies};
 use crate::batch::TopicName;
 use crate::config::MirrorPlan;
+use crate::control::mirror::numeric_ids::{CreationTurn, IdScope};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, side_by_side, try_side_by_side,
 };
@@ -32,6 +34,9 @@ pub(crate) struct Check<'a> {
     /// The upstream topics whose clients move, unless all do.
     pub moving: Option<&'a BTreeSet<TopicName>>,
     pub mode: Mode<'a>,
+    /// The upstream users, by name and creation time, that an earlier check has seen with all the
+    /// rights of their namesakes at the destination.
+    pub moved_users: &'a RefCell<BTreeSet<(String, u64)>>,
 }
 
 /// A request that has failed.
@@ -125,8 +130,12 @@ impl Check<'_> {
         let (to_create, left): (Vec<_>, Vec<_>) = missing.partition(|stream| {
             self.plan.auto_create && empty.len() <= limit && stream.len() <= 255
         });
-        let created = try_side_by_side(to_create, async |stream| self.create(down, &stream).await);
-        created.await.map_err(CheckError::needing("manage_streams"))?;
+        if !to_create.is_empty() && self.may_change() {
+            let mut turn = CreationTurn::begin(up, down).await;
+            let created = self.create(&mut turn, to_create).await;
+            let swept = turn.end(BTreeSet::new()).await;
+            created.and(swept).map_err(CheckError::needing("manage_streams"))?;
+        }
         let left: Vec<String> = left.iter().map(|stream| format!("{stream:?}")).collect();
         if !left.is_empty() {
             let why = "auto_create is off, they exceed max_topics, or a name is too long";
@@ -141,16 +150,18 @@ impl Check<'_> {
         matches!(self.mode, Mode::Apply(is_allowed) if is_allowed())
     }
 
-    async fn create(&self, down: &AdminClient, stream: &str) -> Result<(), AdminError> {
-        if !self.may_change() {
-            return Ok(());
-        }
-        match down.call(&Request::CreateStream { stream: stream.into() }).await {
-            Ok(_) => {
-                tracing::info!(source = &*self.plan.key, "created the empty stream {stream:?}")
-            }
-            Err(error) if error.refusal().is_some_and(ServerError::is_exists) => {}
-            Err(error) => return Err(error),
+    async fn create(
+        &self,
+        turn: &mut CreationTurn<'_, AdminClient>,
+        streams: Vec<String>,
+    ) -> Result<(), AdminError> {
+        turn.list([IdScope::Streams].into()).await?;
+        let call = |name: String| {
+            ((IdScope::Streams, name.as_str().into()), IdScope::Streams.creation(name.into()))
+        };
+        for ((_, stream), answer) in turn.create(&streams.into_iter().map(call).collect()).await {
+            answer.map_err(|error| AdminError::new(&self.plan.to.key, error))?;
+            tracing::info!(source = &*self.plan.key, "created the empty stream {stream:?}");
         }
         Ok(())
     }
@@ -195,7 +206,9 @@ impl Check<'_> {
             side_by_side(&grants, async |UserGrants { name, upstream: original, granted }| {
                 let mut report = CutoverReadiness::default();
                 let Some(original) = original else { return Ok(report) };
-                let user = User { name, id_map, upstream: original };
+                let mut user = User { name, id_map, upstream: original, follows_revocations: true };
+                let accounts = [&upstream[*name], &here[*name]];
+                user.follows_revocations = self.has_moved(&user, accounts, granted);
                 // Deactivating a user upstream stops its clients, which are about to move here.
                 if upstream.get(*name).is_some_and(|user| !user.is_active) {
                     user.compare(granted, self.plan.sync_permissions, &mut report);
@@ -216,6 +229,22 @@ impl Check<'_> {
             report.warn(kind::USERS_ONLY_AT_DESTINATION, detail);
         }
         Ok(())
+    }
+
+    /// Whether the user's rights at the destination are known to have been upstream's too. An
+    /// account that is older than upstream's is the original, as after a failback. Its rights count
+    /// as moved only once upstream has shown them all.
+    fn has_moved(
+        &self,
+        user: &User<'_>,
+        [upstream, here]: [&UserInfo; 2],
+        granted: &Grants,
+    ) -> bool {
+        let key = (upstream.name.clone(), upstream.created_at);
+        if here.created_at >= upstream.created_at || user.has_moved(granted) {
+            self.moved_users.borrow_mut().insert(key.clone());
+        }
+        self.moved_users.borrow().contains(&key)
     }
 
     /// Syncs the permissions of one user if that is wanted, and reports what still differs.

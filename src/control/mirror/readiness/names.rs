@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
-use crate::config::selection::{Include, Rename, Selection, TopicPattern};
+use crate::config::selection::{Include, Rename, Selection, TopicPattern, is_placeholder};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Names {
@@ -53,7 +53,8 @@ impl Names {
     fn stream_rename(&self, stream: &str) -> Option<&Rename> {
         let excludes = |it: &TopicPattern| it.stream.matches(stream) && it.topic.matches("");
         let entry = self.whole_streams().find(|it| it.pattern.stream.matches(stream))?;
-        (!self.selection.exclude.iter().any(excludes)).then_some(&entry.stream)
+        let is_left_out = is_placeholder(stream) || self.selection.exclude.iter().any(excludes);
+        (!is_left_out).then_some(&entry.stream)
     }
 
     /// The copy of a stream that is selected as a whole.

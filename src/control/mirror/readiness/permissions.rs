@@ -67,6 +67,9 @@ pub(super) struct User<'a> {
     pub name: &'a str,
     pub id_map: &'a IdMap,
     pub upstream: &'a Grants,
+    /// Whether a right that only the destination has is known to have been revoked upstream. If
+    /// not, it may be the original of one that was never moved there.
+    pub follows_revocations: bool,
 }
 
 impl User<'_> {
@@ -107,6 +110,10 @@ impl User<'_> {
         }
         seen.extend(is_misnumbered.then(|| "has grants on ids that are not in use there".into()));
         let fix = match is_synced {
+            true if !self.follows_revocations => {
+                "these rights may never have been moved, so the sync does not revoke them; give \
+                 them to the user upstream, or revoke them at the destination if they must end"
+            }
             true => "sync_permissions does not cover that, so correct it there",
             false => "grants go by id, so correct them there or set sync_permissions = true",
         };
@@ -115,6 +122,15 @@ impl User<'_> {
             (more.reaches_too_far || is_astray || is_misnumbered) && self.is_moving(here);
         let detail = format!("user {:?} {}: {fix}", self.name, seen.join(", and "));
         report.add(is_obstacle, kind::PERMISSIONS, detail);
+    }
+
+    /// Whether upstream has every global permission, and every right on a copy, that the user has
+    /// `here`.
+    pub fn has_moved(&self, here: &Grants) -> bool {
+        let mut flags = self.upstream.global_flags().into_iter().zip(here.global_flags());
+        let exceeds = |place| rights(place).iter().any(|it| self.exceeds(here, it.0, place));
+        flags.all(|(up, down)| up || !down)
+            && !self.id_map.all().filter(|it| it.is_copy).any(exceeds)
     }
 
     fn exceeds(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {
@@ -154,10 +170,16 @@ impl User<'_> {
     /// The grants that give the user upstream's rights on the copies.
     ///
     /// A global or stream-wide grant is added or removed only where it reaches nothing but copies.
-    /// Elsewhere narrower grants take its place, and one that exists stays.
+    /// Elsewhere narrower grants take its place, and one that exists stays. Unless the user
+    /// follows revocations, every grant stays.
     pub fn translate(&self, here: &Grants) -> Grants {
         let global = if self.id_map.is_pure { self.upstream } else { here };
         let mut wanted = Grants::global(global.global_flags());
+        if !self.follows_revocations {
+            let [own, new] = [here, global].map(Grants::global_flags);
+            wanted = Grants::global(std::array::from_fn(|at| own[at] || new[at]));
+            here.entries().iter().for_each(|entry| wanted.push(entry.clone()));
+        }
         for (id, stream) in &self.id_map.streams {
             let entry = here.entries().iter().find(|it| it.stream_id == *id);
             if entry.is_some_and(|entry| !self.is_misnumbered(entry, stream)) {

@@ -67,6 +67,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
     up.link().set_idle_ping(plan.idle_pace.ping());
     down.link().set_idle_ping(plan.idle_pace.ping());
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
+    let moved_users = &RefCell::default();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
         if is_allowed() && (is_standby(plan) || source.has_empty_streams()) {
@@ -77,7 +78,8 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
             let names =
                 Names::new(&plan.topics, &plan.selection).without(&source.cut_over_topics());
             let mode = Mode::Apply(&is_allowed);
-            let check = Check { plan, names: &names, others: &others, moving: None, mode };
+            let check =
+                Check { plan, names: &names, others: &others, moving: None, mode, moved_users };
             let work = async {
                 if is_standby(plan) {
                     let (report, is_complete) = check.run(&up, &down).await;

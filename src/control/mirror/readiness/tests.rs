@@ -56,7 +56,7 @@ fn a_grant_that_was_copied_with_its_number_is_an_obstacle_and_is_translated() {
         ("", "ids that are not in use", None),
     ] {
         let id_map = &id_map(&pattern("*", ""), &[], ["shop/t audit/t", down]);
-        let user = User { name: "app", id_map, upstream };
+        let user = User { name: "app", id_map, upstream, follows_revocations: true };
         let detail = compare(&user, upstream).obstacles.remove(0).detail;
         assert!(detail.contains(seen) && detail.contains("topic shop/t"), "{detail}");
         let wanted = Vec::from_iter(id.map(|id| (Right::ReadStream, id, None)));
@@ -68,7 +68,12 @@ fn a_grant_that_was_copied_with_its_number_is_an_obstacle_and_is_translated() {
 fn fewer_rights_are_a_warning_and_so_is_a_user_of_other_topics() {
     let id_map = &id_map(&pattern("shop", ""), &[], ["shop/t other/t", "shop/t local/t"]);
     for (id, here) in [(0, grants(&[])), (1, grants(&[(Right::Poll, 1, None)]))] {
-        let user = User { name: "app", id_map, upstream: &grants(&[(Right::Poll, id, None)]) };
+        let user = User {
+            name: "app",
+            id_map,
+            upstream: &grants(&[(Right::Poll, id, None)]),
+            follows_revocations: true,
+        };
         let report = compare(&user, &here);
         assert_eq!((report.obstacles.len(), report.warnings.len()), (0, 1), "{report:?}");
     }
@@ -82,7 +87,10 @@ fn a_producer_that_is_stopped_upstream_may_move_and_one_that_sends_elsewhere_may
     for (upstream, here, obstacles) in
         [(grants(&[]), send(0), 0), (send(0), send(0), 1), (send(1), both, 1)]
     {
-        let report = compare(&User { name: "app", id_map, upstream: &upstream }, &here);
+        let report = compare(
+            &User { name: "app", id_map, upstream: &upstream, follows_revocations: true },
+            &here,
+        );
         assert_eq!(
             (report.obstacles.len(), report.entries().count()),
             (obstacles, 1),
@@ -95,7 +103,7 @@ fn a_producer_that_is_stopped_upstream_may_move_and_one_that_sends_elsewhere_may
 fn the_grants_on_a_topic_that_was_cut_over_no_longer_follow_upstream() {
     let own = pattern("*", "e.").without(&[TopicName::new("a", "x"), TopicName::new("b", "x")]);
     let id_map = &id_map(&own, &[], ["a/x a/y b/x", "e.a/x e.a/y e.b/x"]);
-    let user = User { name: "app", id_map, upstream: &grants(&[]) };
+    let user = User { name: "app", id_map, upstream: &grants(&[]), follows_revocations: true };
     let all = [(Right::Poll, 0, Some(0)), (Right::Poll, 1, None), (Right::Poll, 0, Some(1))];
     assert_eq!(user.translate(&grants(&all)), grants(&all[..2]));
     assert_eq!(compare(&user, &grants(&all[..2])), CutoverReadiness::default());
@@ -106,7 +114,8 @@ fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
     let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
     let translated = |own: &Names, down| {
         let id_map = &id_map(own, &[], ["shop/t", down]);
-        User { name: "app", id_map, upstream: &everywhere }.translate(&grants(&[]))
+        User { name: "app", id_map, upstream: &everywhere, follows_revocations: true }
+            .translate(&grants(&[]))
     };
     assert_eq!(translated(&pattern("*", "e."), "e.shop/t"), everywhere);
     assert_eq!(
@@ -131,7 +140,7 @@ fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
         (&moved, "a/x a/y", &in_stream),
     ] {
         let id_map = &id_map(own, &[], ["a/x a/y", down]);
-        let user = User { name: "app", id_map, upstream: &none };
+        let user = User { name: "app", id_map, upstream: &none, follows_revocations: true };
         assert_eq!(user.translate(here), *here, "{down}");
         assert_eq!(compare(&user, here).obstacles.len(), 1, "{down}");
     }
@@ -141,14 +150,20 @@ fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
 fn no_global_grant_is_given_before_another_mirror_has_copied() {
     let id_map = &id_map(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "e.a/t"]);
     let upstream = &Grants::global(std::array::from_fn(|at| at == 8));
-    let wanted = User { name: "app", id_map, upstream }.translate(&grants(&[]));
+    let wanted =
+        User { name: "app", id_map, upstream, follows_revocations: true }.translate(&grants(&[]));
     assert_eq!(wanted, grants(&[(Right::Poll, 0, None)]));
 }
 
 #[test]
 fn the_grants_on_another_mirrors_copies_and_on_local_streams_stay() {
     let id_map = &id_map(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "n.a/t own/t e.a/t"]);
-    let user = User { name: "app", id_map, upstream: &grants(&[(Right::Poll, 0, None)]) };
+    let user = User {
+        name: "app",
+        id_map,
+        upstream: &grants(&[(Right::Poll, 0, None)]),
+        follows_revocations: true,
+    };
     let all = [0, 1, 2].map(|id| (Right::Poll, id, None));
     assert_eq!(user.translate(&grants(&all[..2])), grants(&all));
     assert_eq!(compare(&user, &grants(&[all[0], all[2]])), CutoverReadiness::default());
@@ -175,7 +190,7 @@ fn a_translation_gives_upstreams_rights_on_each_copy_and_no_new_right_elsewhere(
             all.normalized()
         });
         let id_map = &id_map(&pattern(["*", "a"][rng.usize(..2)], ""), &[], [&up, &down]);
-        let user = User { name: "app", id_map, upstream: &upstream };
+        let user = User { name: "app", id_map, upstream: &upstream, follows_revocations: true };
         let wanted = user.translate(&here);
         // A grant that was kept can happen to equal an upstream one with its number.
         let is_repeated = wanted.entries().iter().any(|it| upstream.entries().contains(it));
@@ -191,6 +206,23 @@ fn a_translation_gives_upstreams_rights_on_each_copy_and_no_new_right_elsewhere(
             }
         }
     }
+}
+
+#[test]
+fn rights_that_may_never_have_been_moved_stay_and_are_an_obstacle() {
+    let id_map = &id_map(&pattern("*", ""), &[], ["a/x b/x", "a/x b/x"]);
+    let mut here = Grants::global(std::array::from_fn(|at| at == 2));
+    here.grant(Right::Poll, 0, None);
+    let upstream = &grants(&[(Right::Send, 1, None)]);
+    let user = User { name: "app", id_map, upstream, follows_revocations: false };
+    let wanted = user.translate(&here);
+    here.grant(Right::Send, 1, None);
+    assert_eq!(wanted, here);
+    let mut report = CutoverReadiness::default();
+    user.compare(&wanted, true, &mut report);
+    assert!(report.obstacles[0].detail.contains("never have been moved"), "{report:?}");
+    assert!(!user.has_moved(&here) && !user.has_moved(&grants(&[(Right::Poll, 0, None)])));
+    assert!(user.has_moved(upstream) && user.has_moved(&grants(&[])));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::iggy_client::admin::{AdminError, PartitionClient};
+use crate::iggy_client::admin::{AdminError, PartitionClient, try_side_by_side};
 use crate::iggy_wire::{MessageView, PollFrom, Polled, Record, Verify};
 use crate::ingest::iggy::fingerprint::end_of_last_poll;
 
@@ -25,6 +25,9 @@ pub(crate) trait LogReader {
     /// The size that a reply should have on the path to the cluster.
     fn poll_bytes(&self) -> u64;
 
+    /// The most messages that the server returns for one poll, if it has such a limit.
+    fn max_poll_messages(&self) -> Option<u32>;
+
     /// Polls `count` messages, which are expected to have `bytes` in all.
     async fn read(&self, from: PollFrom, count: u32, bytes: u64) -> Result<Polled, AdminError>;
 }
@@ -36,6 +39,10 @@ impl LogReader for PartitionClient<'_> {
 
     fn poll_bytes(&self) -> u64 {
         PartitionClient::poll_bytes(self)
+    }
+
+    fn max_poll_messages(&self) -> Option<u32> {
+        PartitionClient::max_poll_messages(self)
     }
 
     async fn read(&self, from: PollFrom, count: u32, bytes: u64) -> Result<Polled, AdminError> {
@@ -89,11 +96,36 @@ impl<L: LogReader> ComparedLogs<'_, L> {
         message_bytes: u64,
     ) -> Result<ReplyPair, AdminError> {
         let (originals, copies) = monoio::join!(
-            read_page(self.originals, original, count, message_bytes),
-            read_page(self.copies, copy, count, message_bytes)
+            read_pages(self.originals, original, count, message_bytes),
+            read_pages(self.copies, copy, count, message_bytes)
         );
         Ok(ReplyPair { originals: originals?, copies: copies? })
     }
+}
+
+/// Divides a poll that exceeds the server's limit into several, and joins their replies. The other
+/// side's reply would otherwise be read for the most part in vain.
+async fn read_pages(
+    log: &impl LogReader,
+    from: PollFrom,
+    count: u32,
+    message_bytes: u64,
+) -> Result<CheckedReply, AdminError> {
+    let limit = log.max_poll_messages().filter(|limit| count > *limit);
+    let (PollFrom::Offset(first), Some(limit)) = (from, limit) else {
+        return read_page(log, from, count, message_bytes).await;
+    };
+    let pages = try_side_by_side((0..count).step_by(limit as usize), async |skipped| {
+        let from = PollFrom::Offset(first + u64::from(skipped));
+        read_page(log, from, limit.min(count - skipped), message_bytes).await
+    });
+    let mut joined = CheckedReply { records: Vec::new(), end: first, message_bytes: 0 };
+    for page in pages.await? {
+        joined.records.extend(page.records);
+        joined.end = page.end;
+        joined.message_bytes = joined.message_bytes.max(page.message_bytes);
+    }
+    Ok(joined)
 }
 
 /// Asks for fewer messages if the reply is too large.

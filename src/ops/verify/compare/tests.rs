@@ -94,6 +94,10 @@ impl LogReader for QueuedLog {
         POLL_BYTES
     }
 
+    fn max_poll_messages(&self) -> Option<u32> {
+        None
+    }
+
     async fn read(&self, from: PollFrom, count: u32, _: u64) -> Result<Polled, AdminError> {
         let (caller, reply) = oneshot::channel();
         self.polls.borrow_mut().push((from, count, caller));

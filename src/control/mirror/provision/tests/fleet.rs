@@ -226,6 +226,7 @@ fn manage(stored: &mut Stored, call: &Request) -> Result<Reply, Failure> {
         }
         _ => {
             let group = |name: &String| GroupInfo {
+                id: 0,
                 name: name.clone(),
                 members: 0,
                 may_be_external: false,
