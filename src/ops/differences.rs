@@ -10,6 +10,7 @@ use super::clusters::MirrorClusters;
 use super::consumer_restart::is_shifted;
 use super::readiness;
 use crate::batch::TopicName;
+use crate::config::selection::is_placeholder;
 use crate::config::{Config, Credentials, MirrorPlan, TopicPlan};
 use crate::control::mirror::offsets::{Report, Rules, is_receipt};
 use crate::control::mirror::provision::mark::is_mark;
@@ -263,9 +264,10 @@ async fn group_ids(
     }
     let (originals, copies) =
         monoio::join!(up.groups(&topic.upstream), down.groups(&topic.downstream));
+    let is_own = |name: &str| is_mark(name) || is_receipt(name) || is_placeholder(name);
     let lists = [or_refusal(originals)?, or_refusal(copies)?].map(Result::unwrap_or_default);
     let [originals, copies] = lists.each_ref().map(|groups| {
-        let of_clients = groups.iter().filter(|it| !is_mark(&it.name) && !is_receipt(&it.name));
+        let of_clients = groups.iter().filter(|it| !is_own(&it.name));
         IdsByName::from_iter(of_clients.map(|it| (&*it.name, it.id)))
     });
     for (name, id) in originals {
