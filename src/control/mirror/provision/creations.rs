@@ -207,12 +207,13 @@ fn scopes(topic: &TopicPlan) -> [IdScope; 2] {
 }
 
 impl Provisioner {
-    /// Whether a topic is waiting only for room to ask for its creation.
+    /// Whether a topic is about to ask for its creation. It is not while the requests that wait
+    /// here fill all places.
     fn has_unasked_creations(&self, now: Now) -> bool {
         let is_unasked = |topic: &ProvisionedTopic| {
             topic.step == ProvisionStep::CreateTopic && self.ready_at(topic) <= now.mono
         };
-        self.paused.is_none() && self.topics.values().any(is_unasked)
+        self.paused.is_none() && !self.in_flight.is_full() && self.topics.values().any(is_unasked)
     }
 
     /// Whether a request is in flight after which a topic may ask for its stream.
