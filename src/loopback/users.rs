@@ -117,6 +117,7 @@ impl Core {
             return Err(USER_EXISTS);
         }
         self.grants.insert(users.len() as u32, Grants(new.permissions));
+        self.user_created_at.insert(new.username.to_string(), call.now);
         users.push((new.username.to_string(), new.password));
         Ok(())
     }

@@ -10,16 +10,14 @@ use super::clusters::MirrorClusters;
 use super::consumer_restart::is_shifted;
 use super::readiness;
 use crate::batch::TopicName;
-use crate::config::selection::is_placeholder;
 use crate::config::{Config, Credentials, MirrorPlan, TopicPlan};
-use crate::control::mirror::offsets::{Report, Rules, is_receipt};
-use crate::control::mirror::provision::mark::is_mark;
+use crate::control::mirror::offsets::{OWN_PREFIX, Report, Rules};
 use crate::control::mirror::provision::options::{differences, options_for};
 use crate::control::mirror::readiness::{IdCatalog, Mode, Names, catalog};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, or_refusal, try_side_by_side,
 };
-use crate::iggy_wire::management::Consumer;
+use crate::iggy_wire::management::{Consumer, GroupInfo};
 use crate::iggy_wire::users::TokenInfo;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::os::clock::wall;
@@ -264,15 +262,14 @@ async fn group_ids(
     }
     let (originals, copies) =
         monoio::join!(up.groups(&topic.upstream), down.groups(&topic.downstream));
-    let is_own = |name: &str| is_mark(name) || is_receipt(name) || is_placeholder(name);
-    let lists = [or_refusal(originals)?, or_refusal(copies)?].map(Result::unwrap_or_default);
-    let [originals, copies] = lists.each_ref().map(|groups| {
-        let of_clients = groups.iter().filter(|it| !is_own(&it.name));
-        IdsByName::from_iter(of_clients.map(|it| (&*it.name, it.id)))
-    });
-    for (name, id) in originals {
+    let originals = or_refusal(originals)?.unwrap_or_default();
+    let copies = or_refusal(copies)?.unwrap_or_default();
+    // A mark counts here, because Iggy does not give its id out again.
+    let copies = IdsByName::from_iter(copies.iter().map(|it| (&*it.name, it.id)));
+    for GroupInfo { name, id, .. } in originals.iter().filter(|it| !it.name.starts_with(OWN_PREFIX))
+    {
         let label = format!("group {name:?} of {}", escaped(&topic.upstream));
-        compare_id(&label, (name, id), &copies, &mut report);
+        compare_id(&label, (name, *id), &copies, &mut report);
     }
     Ok(report)
 }

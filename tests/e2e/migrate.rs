@@ -159,6 +159,7 @@ fn each_pass_moves_only_what_is_new_and_the_finish_moves_the_consumers() {
     use ServerVersion::{V0_9, V0_10};
     for (up, down) in [(V0_9, V0_9), (V0_9, V0_10)] {
         let Some(rig) = Rig::between(Versions { up, down }) else { return };
+        Groups::at(&rig.old().address()).create(&rig.topic, "billing");
         let first = rig.json(&["--consumer", "mailer"], 0);
         assert_eq!(
             (&first["result"], &first["pass"]["equal_messages"]),
@@ -342,6 +343,7 @@ fn a_destination_with_other_messages_is_refused_before_anything_is_copied() {
 #[test]
 fn a_pass_ends_while_a_client_writes_and_the_finish_refuses() {
     let Some(rig) = Rig::new() else { return };
+    Groups::at(&rig.old().address()).create(&rig.topic, "billing");
     let writer = Writer::start(Arc::clone(&rig.brokers.pair.up), &rig.topic, PARTITIONS, 2_000, 1);
     rig.says(&[], 0, &["Copied"]);
     rig.says(&FINISH, 1, &["a client still writes to the old cluster"]);
@@ -473,6 +475,17 @@ fn a_password_may_contain_the_separators_of_a_connection_string() {
 }
 
 #[test]
+fn a_group_that_is_younger_than_the_copy_has_another_id() {
+    let Some(rig) = Rig::new() else { return };
+    rig.says(&[], 0, &[]);
+    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
+    for arguments in [finish(&["--dry-run"]), finish(&[])] {
+        rig.says(&arguments, 1, &["ids_differ: group \"billing\" of shop/orders has the id"]);
+    }
+    rig.says(&finish(&["--accept-risk", "ids_differ"]), 0, &["1 consumer group."]);
+}
+
+#[test]
 fn mistyped_names_show_in_the_dry_run() {
     let Some(rig) = Rig::new() else { return };
     Groups::at(&rig.old().address()).store_as(&rig.topic, (STANDALONE, "mailer"), 1, 7);
@@ -520,6 +533,7 @@ fn a_migration_whose_directory_is_gone_continues_and_compares_everything_again()
     let Some(rig) = Rig::new() else { return };
     let short = TopicName::new("shop", "settings");
     rig.old().create_topic(&short, 2);
+    Groups::at(&rig.old().address()).create(&rig.topic, "billing");
     rig.old().append(&short, 0, &[Workload::new(2).message(0, 0, 1_000)]);
     rig.says(&[], 0, &[]);
     std::fs::remove_dir_all(rig.dir()).expect("the directory");

@@ -132,6 +132,7 @@ fn upgrade_iggy() {
     let new = &*pair.down;
     let mut reader = Reader::at(brokers, None);
     fill_upstream(&reader);
+    commit(old, 100);
     let copied = reader.follow(&mut page, "Upgrade Iggy", 1);
     assert!(copied.contains("found 1,250 equal"), "{copied}");
 

@@ -30,7 +30,7 @@ use self::pass::{OffsetSyncPass, PassMemory};
 pub(crate) use self::receipts::is_receipt;
 pub(crate) use self::report::Report;
 pub(crate) use self::rounds::OffsetSyncRounds;
-pub(super) use self::topic::OWN_PREFIX;
+pub(crate) use self::topic::OWN_PREFIX;
 use crate::config::ConsumerId;
 use crate::iggy_client::admin::ClusterAdmin;
 use crate::iggy_wire::management::Consumer;
