@@ -1,5 +1,6 @@
 //! Reads the streams and users of both clusters, and makes the changes that the mirror allows.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Names;
@@ -7,13 +8,14 @@ use super::id_map::{IdCatalog, IdMap, Mirrors};
 use super::permissions::{User, reads_copies};
 use crate::batch::TopicName;
 use crate::config::MirrorPlan;
+use crate::control::mirror::numeric_ids::{CreationTurn, IdScope};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, side_by_side, try_side_by_side,
 };
 use crate::iggy_wire::grants::Grants;
 use crate::iggy_wire::users::{Ids, UserInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo};
-use crate::status::readiness::{CutoverReadiness, kind, list};
+use crate::status::readiness::{ConcernKind, CutoverReadiness, list};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mode<'a> {
@@ -21,6 +23,8 @@ pub(crate) enum Mode<'a> {
     Dry,
     /// Makes each change if the function still allows it.
     Apply(&'a dyn Fn() -> bool),
+    /// Changes only the grants of new users, because the clients have moved.
+    NewUsers,
 }
 
 /// One check of one mirror.
@@ -32,6 +36,9 @@ pub(crate) struct Check<'a> {
     /// The upstream topics whose clients move, unless all do.
     pub moving: Option<&'a BTreeSet<TopicName>>,
     pub mode: Mode<'a>,
+    /// The upstream users, by name and creation time, that an earlier check has seen with all the
+    /// rights of their namesakes at the destination.
+    pub moved_users: &'a RefCell<BTreeSet<(String, u64)>>,
 }
 
 /// A request that has failed.
@@ -76,7 +83,8 @@ impl Check<'_> {
         if let Some(why) =
             done.as_ref().err().filter(|error| error.is_refusal()).map(CheckError::why)
         {
-            report.warn(kind::STREAMS_MISSING, format!("empty streams are not copied: {why}"));
+            report
+                .warn(ConcernKind::StreamsMissing, format!("empty streams are not copied: {why}"));
             done = Ok(());
         }
         if done.is_ok() {
@@ -86,16 +94,16 @@ impl Check<'_> {
             Ok(()) => {}
             Err(error) if error.is_refusal() => {
                 let detail = format!("users and permissions were not compared: {}", error.why());
-                report.add(self.plan.sync_permissions, kind::PERMISSIONS_UNCHECKED, detail);
+                report.add(self.plan.sync_permissions, ConcernKind::PermissionsUnchecked, detail);
             }
             Err(error) => {
                 let detail = format!("users cannot be compared: {}", error.why());
-                report.obstacle(kind::CHECK_FAILED, detail);
+                report.obstacle(ConcernKind::CheckFailed, detail);
             }
         }
         let detail = "standalone consumers, which are not in a group, keep their offsets only if \
                       standalone_consumers names them, because Iggy cannot list them";
-        report.warn(kind::STANDALONE_CONSUMERS, detail.to_owned());
+        report.warn(ConcernKind::StandaloneConsumers, detail.to_owned());
         (report, done.err().is_none_or(|error| error.is_refusal()))
     }
 
@@ -125,14 +133,18 @@ impl Check<'_> {
         let (to_create, left): (Vec<_>, Vec<_>) = missing.partition(|stream| {
             self.plan.auto_create && empty.len() <= limit && stream.len() <= 255
         });
-        let created = try_side_by_side(to_create, async |stream| self.create(down, &stream).await);
-        created.await.map_err(CheckError::needing("manage_streams"))?;
+        if !to_create.is_empty() && self.may_change() {
+            let mut turn = CreationTurn::begin(up, down).await;
+            let created = self.create(&mut turn, to_create).await;
+            let swept = turn.end(BTreeSet::new()).await;
+            created.and(swept).map_err(CheckError::needing("manage_streams"))?;
+        }
         let left: Vec<String> = left.iter().map(|stream| format!("{stream:?}")).collect();
         if !left.is_empty() {
             let why = "auto_create is off, they exceed max_topics, or a name is too long";
             let names = list(&left, ", ");
             let detail = format!("the destination lacks the empty streams {names}: {why}");
-            report.warn(kind::STREAMS_MISSING, detail);
+            report.warn(ConcernKind::StreamsMissing, detail);
         }
         Ok(())
     }
@@ -141,16 +153,18 @@ impl Check<'_> {
         matches!(self.mode, Mode::Apply(is_allowed) if is_allowed())
     }
 
-    async fn create(&self, down: &AdminClient, stream: &str) -> Result<(), AdminError> {
-        if !self.may_change() {
-            return Ok(());
-        }
-        match down.call(&Request::CreateStream { stream: stream.into() }).await {
-            Ok(_) => {
-                tracing::info!(source = &*self.plan.key, "created the empty stream {stream:?}")
-            }
-            Err(error) if error.refusal().is_some_and(ServerError::is_exists) => {}
-            Err(error) => return Err(error),
+    async fn create(
+        &self,
+        turn: &mut CreationTurn<'_, AdminClient>,
+        streams: Vec<String>,
+    ) -> Result<(), AdminError> {
+        turn.list([IdScope::Streams].into()).await?;
+        let call = |name: String| {
+            ((IdScope::Streams, name.as_str().into()), IdScope::Streams.creation(name.into()))
+        };
+        for ((_, stream), answer) in turn.create(&streams.into_iter().map(call).collect()).await {
+            answer.map_err(|error| AdminError::new(&self.plan.to.key, error))?;
+            tracing::info!(source = &*self.plan.key, "created the empty stream {stream:?}");
         }
         Ok(())
     }
@@ -165,16 +179,12 @@ impl Check<'_> {
         let (upstream, here) = monoio::join!(users(up), users(down));
         let upstream = upstream.map_err(&reading)?;
         let mut here = here.map_err(&reading)?;
-        let clients = || upstream.values().filter(|it| !it.is_root());
         let is_missing =
             |it: &&UserInfo| it.is_active && here.get(&it.name).is_none_or(|it| !it.is_active);
-        let missing = clients().filter(is_missing).map(|it| format!("{:?}", it.name));
-        let missing: Vec<String> = missing.collect();
-        if !missing.is_empty() {
-            let names = list(&missing, ", ");
-            let fix = "create them there; passwords are not copied";
-            let detail = format!("the users {names} are missing or inactive at the destination");
-            report.warn(kind::USERS_MISSING, format!("{detail}: {fix}"));
+        for UserInfo { name, .. } in upstream.values().filter(is_missing) {
+            let seen = format!("user {name:?} is missing or inactive at the destination");
+            let fix = "create it there; passwords are not copied";
+            report.add_about(false, ConcernKind::UsersMissing, name.clone(), seen).advise(fix);
         }
         here.retain(|name, it| !it.is_root() && !upstream.get(name).is_some_and(UserInfo::is_root));
         if here.is_empty() {
@@ -195,7 +205,9 @@ impl Check<'_> {
             side_by_side(&grants, async |UserGrants { name, upstream: original, granted }| {
                 let mut report = CutoverReadiness::default();
                 let Some(original) = original else { return Ok(report) };
-                let user = User { name, id_map, upstream: original };
+                let mut user = User { name, id_map, upstream: original, follows_revocations: true };
+                let accounts = [&upstream[*name], &here[*name]];
+                user.follows_revocations = self.has_moved(&user, accounts, granted);
                 // Deactivating a user upstream stops its clients, which are about to move here.
                 if upstream.get(*name).is_some_and(|user| !user.is_active) {
                     user.compare(granted, self.plan.sync_permissions, &mut report);
@@ -213,9 +225,25 @@ impl Check<'_> {
         if !local.is_empty() {
             let names = list(&local, ", ");
             let detail = format!("the users {names} can read copies, and do not exist upstream");
-            report.warn(kind::USERS_ONLY_AT_DESTINATION, detail);
+            report.warn(ConcernKind::UsersOnlyAtDestination, detail);
         }
         Ok(())
+    }
+
+    /// Whether the user's rights at the destination are known to have been upstream's too. An
+    /// account that is older than upstream's is the original, as after a failback. Its rights count
+    /// as moved only once upstream has shown them all.
+    fn has_moved(
+        &self,
+        user: &User<'_>,
+        [upstream, here]: [&UserInfo; 2],
+        granted: &Grants,
+    ) -> bool {
+        let key = (upstream.name.clone(), upstream.created_at);
+        if here.created_at >= upstream.created_at || user.has_moved(granted) {
+            self.moved_users.borrow_mut().insert(key.clone());
+        }
+        self.moved_users.borrow().contains(&key)
     }
 
     /// Syncs the permissions of one user if that is wanted, and reports what still differs.
@@ -229,13 +257,15 @@ impl Check<'_> {
         let name = user.name;
         let syncs = self.plan.sync_permissions;
         let mut report = CutoverReadiness::default();
-        let wanted = syncs.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
+        let is_after_move = matches!(self.mode, Mode::NewUsers);
+        let is_due = syncs && (!is_after_move || user.is_new(granted));
+        let wanted = is_due.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
             user.compare(granted, syncs, &mut report);
             return Ok(report);
         };
         let mut refusal = (!may_manage).then(|| lacking(down.key(), "manage_users"));
-        if may_manage && self.may_change() {
+        if may_manage && (is_after_move || self.may_change()) {
             let call = Request::SetGrants { user: name.into(), grants: wanted.clone() };
             let source = &*self.plan.key;
             match down.call(&call).await.map_err(CheckError::needing("manage_users")) {
@@ -248,7 +278,7 @@ impl Check<'_> {
             None => user.compare(&wanted, true, &mut report),
             Some(why) => {
                 let detail = format!("the permissions of user {name:?} cannot be synced: {why}");
-                report.obstacle(kind::PERMISSIONS, detail);
+                report.obstacle(ConcernKind::Permissions, detail);
             }
         }
         Ok(report)
@@ -304,7 +334,7 @@ async fn selected_streams(
     Ok(streams.await?.into_iter().flatten().collect())
 }
 
-async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
+pub(crate) async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
     let streams =
         try_side_by_side(ids(cluster, Request::StreamIds).await?, async |(id, stream)| {
             let topics =
@@ -324,7 +354,7 @@ async fn ids(cluster: &AdminClient, list: Request) -> Result<Ids, AdminError> {
     }
 }
 
-async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, AdminError> {
+pub(crate) async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, AdminError> {
     match cluster.call(&Request::Users).await? {
         Reply::Users(users) => {
             Ok(users.into_iter().map(|user| (user.name.clone(), user)).collect())
@@ -333,7 +363,7 @@ async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, UserInfo>, Admi
     }
 }
 
-async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
+pub(crate) async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
     match cluster.call(&Request::Grants { user: user.into() }).await? {
         Reply::Grants(grants) => Ok(grants.normalized()),
         _ => Err(AdminError::unexpected_reply(cluster.key())),
