@@ -156,9 +156,9 @@ pub enum Request {
     Grants { user: Arc<str> },
     /// Replaces all permissions of the user.
     SetGrants { user: Arc<str>, grants: Grants },
-    /// Only a benchmark's own stream and a placeholder are ever deleted.
+    /// Only a stream that this program has created is ever deleted.
     DeleteStream { stream: Arc<str> },
-    /// Apart from placeholders, only a benchmark and `tidegate prune` delete a topic.
+    /// Only `tidegate prune` deletes a topic that holds messages of users.
     DeleteTopic { stream: Arc<str>, topic: Arc<str> },
     /// → [`Reply::QueryBody`]: the statistics of the node.
     Stats,

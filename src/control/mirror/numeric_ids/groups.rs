@@ -12,6 +12,10 @@ use crate::iggy_client::admin::{AdminError, ClusterAdmin};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::management::GroupInfo;
 
+/// A busy server may refuse one creation and accept the next, whose wrong id then stays. Groups are
+/// therefore created one by one, unless that would take more round trips than this.
+const MAX_ROUND_TRIPS: usize = 16;
+
 /// Lists the groups of a topic and of its namesake, and then acts like [`create_groups`].
 pub(crate) async fn copy_groups<A: ClusterAdmin>(
     upstream: &A,
@@ -54,8 +58,9 @@ pub(crate) async fn create_groups(
         |group| Request::CreateGroup { stream: stream.clone(), topic: topic.clone(), group };
     let delete =
         |group| Request::DeleteGroup { stream: stream.clone(), topic: topic.clone(), group };
-    let calls = names.into_iter().map(create).chain(placeholders.into_iter().map(delete));
-    change_all(destination, calls.collect()).await
+    let window = names.len().div_ceil(MAX_ROUND_TRIPS);
+    change_all(destination, names.into_iter().map(create).collect(), window).await?;
+    change_all(destination, placeholders.into_iter().map(delete).collect(), usize::MAX).await
 }
 
 fn is_of_clients(group: &GroupInfo) -> bool {

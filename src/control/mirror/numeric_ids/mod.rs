@@ -18,7 +18,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -28,11 +28,9 @@ pub(super) use self::groups::{copy_groups, create_groups};
 pub(super) use self::scope::{IdScope, ScopedName};
 use self::space::IdSpace;
 use crate::config::selection::PLACEHOLDER_PREFIX;
-use crate::iggy_client::admin::{
-    AdminError, ClusterAdmin, side_by_side, side_by_side_at_most, try_side_by_side,
-};
-use crate::iggy_client::event::{CallError, Failure};
-use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::iggy_client::admin::{AdminError, ClusterAdmin, side_by_side, try_side_by_side};
+use crate::iggy_client::event::CallError;
+use crate::iggy_wire::{Reply, Request};
 
 /// The most placeholders that are created for one object. A stream has at most this many topics.
 const MAX_PLACEHOLDERS: u32 = 4096;
@@ -100,6 +98,7 @@ impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
         let answers = answers.await.into_iter().flatten().collect();
         let unswept = self.spaces.iter().filter(|(_, space)| space.has_had_placeholders);
         self.unswept.extend(unswept.map(|(scope, _)| scope.clone()));
+        self.spaces.retain(|_, space| !space.is_outdated);
         answers
     }
 
@@ -113,8 +112,7 @@ impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
         }
         try_side_by_side(&*self.unswept, async |scope| {
             let found = unless_refused(scope.placeholders(self.destination).await)?;
-            let deletions = found.into_iter().flatten().map(|name| scope.deletion(name.into()));
-            change_all(self.destination, deletions.collect()).await
+            scope.delete(self.destination, found.unwrap_or_default()).await
         })
         .await?;
         self.unswept.clear();
@@ -134,34 +132,14 @@ fn unless_refused<T>(result: Result<T, AdminError>) -> Result<Option<T>, AdminEr
     }
 }
 
-/// Makes changes in order, and fails only if the cluster is unavailable.
-async fn change_all(cluster: &impl ClusterAdmin, calls: Vec<Request>) -> Result<(), AdminError> {
-    let outage = OnceCell::new();
-    change_in_order(cluster, &calls, &outage).await;
-    outage.into_inner().map_or(Ok(()), |error| Err(AdminError::new(cluster.key(), error)))
-}
-
-/// Sends each change once. A change that finds the cluster unavailable sets `outage`, which then
-/// answers all later ones, because the id that they would get is unknown.
-async fn change_in_order(
+/// Makes changes in order, `window` at a time, and fails only if the cluster is unavailable.
+async fn change_all(
     cluster: &impl ClusterAdmin,
-    calls: &[Request],
-    outage: &OnceCell<CallError>,
-) -> Vec<Answer> {
-    let window = if cluster.serializes_changes() { 1 } else { MAX_PIPELINED_CHANGES };
-    let answers = side_by_side_at_most(window, calls, async |call| {
-        if let Some(error) = outage.get() {
-            return Err(error.clone());
-        }
-        match cluster.attempt(call).await {
-            Err(CallError::Failed(Failure::Refused(code))) if ServerError { code }.is_exists() => {
-                Ok(Reply::Done)
-            }
-            Err(error) if AdminError::new(cluster.key(), error.clone()).is_unavailable() => {
-                Err(outage.get_or_init(|| error).clone())
-            }
-            answer => answer,
-        }
-    });
-    answers.await
+    calls: Vec<Request>,
+    window: usize,
+) -> Result<(), AdminError> {
+    for part in calls.chunks(window.clamp(1, MAX_PIPELINED_CHANGES)) {
+        try_side_by_side(part, async |call| unless_refused(cluster.call(call).await)).await?;
+    }
+    Ok(())
 }

@@ -1,11 +1,13 @@
 //! The sets of streams or topics within which ids are given out, and the requests for each.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::change_all;
 use crate::config::selection::is_placeholder;
 use crate::iggy_client::admin::{AdminError, ClusterAdmin};
 use crate::iggy_wire::users::Ids;
-use crate::iggy_wire::{Reply, Request};
+use crate::iggy_wire::{Reply, Request, TopicInfo};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum IdScope {
@@ -53,19 +55,37 @@ impl IdScope {
     pub(super) async fn placeholders(
         &self,
         cluster: &impl ClusterAdmin,
-    ) -> Result<Vec<String>, AdminError> {
+    ) -> Result<BTreeSet<String>, AdminError> {
+        let mut names = self.empty(cluster, |topic| topic.partitions_count == 0).await?;
+        names.retain(|name| is_placeholder(name));
+        Ok(names)
+    }
+
+    /// The names of the streams without topics, or of the topics for which `is_empty` holds.
+    pub(super) async fn empty(
+        &self,
+        cluster: &impl ClusterAdmin,
+        is_empty: fn(&TopicInfo) -> bool,
+    ) -> Result<BTreeSet<String>, AdminError> {
         let list = match self.clone() {
             IdScope::Streams => Request::Streams,
             IdScope::Topics(stream) => Request::Topics { stream },
         };
-        let sizes: Vec<_> = match cluster.call(&list).await? {
-            Reply::Streams(all) => all.into_iter().map(|it| (it.name, it.topics)).collect(),
-            Reply::Topics(all) => {
-                all.into_iter().map(|it| (it.name, it.partitions_count)).collect()
+        match cluster.call(&list).await? {
+            Reply::Streams(all) => {
+                Ok(all.into_iter().filter(|it| it.topics == 0).map(|it| it.name).collect())
             }
-            _ => return Err(AdminError::unexpected_reply(cluster.key())),
-        };
-        let found = sizes.into_iter().filter(|(name, size)| *size == 0 && is_placeholder(name));
-        Ok(found.map(|(name, _)| name).collect())
+            Reply::Topics(all) => Ok(all.into_iter().filter(is_empty).map(|it| it.name).collect()),
+            _ => Err(AdminError::unexpected_reply(cluster.key())),
+        }
+    }
+
+    pub(super) async fn delete(
+        &self,
+        cluster: &impl ClusterAdmin,
+        names: BTreeSet<String>,
+    ) -> Result<(), AdminError> {
+        let deletions = names.into_iter().map(|name| self.deletion(name.into()));
+        change_all(cluster, deletions.collect(), usize::MAX).await
     }
 }

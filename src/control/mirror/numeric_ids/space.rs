@@ -1,16 +1,22 @@
-//! Tracks which ids of one scope the destination has given out, and derives the requests that make
-//! a certain id the lowest free one.
+//! Tracks which ids of one scope the destination has given out, and creates objects at chosen ids.
+//!
+//! Changes are sent without waiting for each reply, so the id of a refused creation would go to the
+//! next one. Nothing is therefore sent behind a topic whose options the server has not accepted
+//! before. A server also refuses any change while it commits another client's. What has got a wrong
+//! id behind such a refusal is deleted while it is still empty, and created again.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::{
-    Answer, IdScope, MAX_PLACEHOLDERS, ScopedName, change_in_order, placeholder, unless_refused,
+    Answer, IdScope, MAX_PIPELINED_CHANGES, MAX_PLACEHOLDERS, ScopedName, placeholder,
+    unless_refused,
 };
 use crate::config::selection::is_placeholder;
-use crate::iggy_client::admin::{AdminError, ClusterAdmin};
-use crate::iggy_client::event::CallError;
-use crate::iggy_wire::{Reply, Request, TopicOption};
+use crate::iggy_client::admin::{AdminError, BUSY_PAUSES, ClusterAdmin, side_by_side};
+use crate::iggy_client::event::{CallError, Failure};
+use crate::iggy_wire::users::Ids;
+use crate::iggy_wire::{Reply, Request, ServerError, TopicOption};
 
 pub(super) struct IdSpace {
     scope: IdScope,
@@ -24,8 +30,15 @@ pub(super) struct IdSpace {
     pub has_had_placeholders: bool,
     /// The options with which a topic has been created.
     accepted_options: Vec<Vec<TopicOption>>,
-    /// The failure after which the ids in use are unknown.
-    outage: OnceCell<CallError>,
+    /// Whether a failure has left the ids in use unknown.
+    pub is_outdated: bool,
+}
+
+/// A request, with the object that it is about and the id that this should have.
+struct Change {
+    call: Request,
+    name: Arc<str>,
+    id: u32,
 }
 
 impl IdSpace {
@@ -37,23 +50,34 @@ impl IdSpace {
         let (originals, copies) = monoio::join!(scope.ids(upstream), scope.ids(destination));
         let copies = unless_refused(copies)?;
         let originals = unless_refused(originals)?.filter(|_| copies.is_some());
-        let copies = copies.unwrap_or_default();
-        let mut found = None;
-        if copies.iter().any(|(_, name)| is_placeholder(name)) {
-            found = unless_refused(scope.placeholders(destination).await)?;
-        }
-        let found = BTreeSet::from_iter(found.into_iter().flatten());
-        let held = copies.iter().filter(|(_, name)| found.contains(name));
-        Ok(IdSpace {
+        let mut space = IdSpace {
             scope,
             originals: originals.into_iter().flatten().map(|(id, name)| (name, id)).collect(),
-            used: copies.iter().map(|(id, _)| *id).collect(),
-            placeholders: held.map(|(id, _)| *id).collect(),
-            has_had_placeholders: !found.is_empty(),
-            existing: copies.into_iter().map(|(_, name)| name).collect(),
+            existing: BTreeSet::new(),
+            used: BTreeSet::new(),
+            placeholders: BTreeSet::new(),
+            has_had_placeholders: false,
             accepted_options: Vec::new(),
-            outage: OnceCell::new(),
-        })
+            is_outdated: false,
+        };
+        space.set_copies(destination, copies.unwrap_or_default()).await?;
+        Ok(space)
+    }
+
+    async fn set_copies(
+        &mut self,
+        destination: &impl ClusterAdmin,
+        copies: Ids,
+    ) -> Result<(), AdminError> {
+        let mut found = BTreeSet::new();
+        if copies.iter().any(|(_, name)| is_placeholder(name)) {
+            found = unless_refused(self.scope.placeholders(destination).await)?.unwrap_or_default();
+            self.has_had_placeholders = true;
+        }
+        self.placeholders =
+            copies.iter().filter(|it| found.contains(&it.1)).map(|it| it.0).collect();
+        (self.used, self.existing) = copies.into_iter().unzip();
+        Ok(())
     }
 
     /// Upstream's id. An object without a namesake goes last, because it takes any id.
@@ -61,42 +85,120 @@ impl IdSpace {
         self.originals.get(name).copied().unwrap_or(u32::MAX)
     }
 
-    /// Creates objects in the order of their ids, without waiting for each reply.
-    ///
-    /// The id of a refused creation would go to the next one. Nothing is therefore sent behind a
-    /// topic whose options the server has not accepted before.
+    /// Creates objects in the order of their ids.
     pub async fn create(
         &mut self,
         destination: &impl ClusterAdmin,
         mut wanted: Vec<(&ScopedName, &Request)>,
-    ) -> Vec<(ScopedName, Answer)> {
-        let existing = wanted.extract_if(.., |((_, name), _)| self.existing.contains(&**name));
-        let mut answers: Vec<_> = existing.map(|(key, _)| (key.clone(), Ok(Reply::Done))).collect();
+    ) -> BTreeMap<ScopedName, Answer> {
         wanted.sort_by_key(|((_, name), _)| self.rank(name));
-        let mut wanted = wanted.into_iter();
-        while wanted.len() > 0 {
-            let mut calls = Vec::new();
-            let mut creations = Vec::new();
-            for (key, call) in wanted.by_ref() {
-                let id = self.choose_id(&key.1);
-                self.make_lowest_free(id, &mut calls);
-                let untried = self.untried_options(call);
-                creations.push((key, id, calls.len(), untried));
-                calls.push(call.clone());
-                if untried.is_some() {
-                    break;
+        let mut answers = BTreeMap::new();
+        let mut pauses = BUSY_PAUSES.into_iter();
+        while !wanted.is_empty() {
+            let outcome = self.create_next(destination, &wanted, &mut answers).await;
+            wanted.retain(|(key, _)| !answers.contains_key(*key));
+            let Err(error) = outcome else { continue };
+            if let (CallError::Failed(Failure::Refused(_)), Some(pause)) = (&error, pauses.next()) {
+                destination.sleep(pause).await;
+                if let Ok(copies) = self.scope.ids(destination).await
+                    && self.set_copies(destination, copies).await.is_ok()
+                {
+                    continue;
                 }
             }
-            let replies = change_in_order(destination, &calls, &self.outage).await;
-            for (key, id, place, untried) in creations {
-                match replies[place] {
-                    Ok(_) => self.accepted_options.extend(untried.cloned()),
-                    Err(_) => _ = self.used.remove(&id),
-                }
-                answers.push((key.clone(), replies[place].clone()));
-            }
+            self.is_outdated = true;
+            answers.extend(wanted.drain(..).map(|(key, _)| (key.clone(), Err(error.clone()))));
         }
         answers
+    }
+
+    /// Creates the first few of the `wanted` objects. Fails if the destination is unavailable.
+    async fn create_next(
+        &mut self,
+        destination: &impl ClusterAdmin,
+        wanted: &[(&ScopedName, &Request)],
+        answers: &mut BTreeMap<ScopedName, Answer>,
+    ) -> Result<(), CallError> {
+        let mut changes = Vec::new();
+        let mut creations = Vec::new();
+        for &(key, call) in wanted {
+            let name = key.1.clone();
+            if self.existing.contains(&*name) {
+                answers.insert(key.clone(), Ok(Reply::Done));
+                continue;
+            }
+            let id = self.choose_id(&name);
+            self.make_lowest_free(id, &mut changes);
+            let untried = self.untried_options(call);
+            creations.push((key, changes.len(), untried));
+            changes.push(Change { call: call.clone(), name, id });
+            if untried.is_some() {
+                break;
+            }
+        }
+        let mut replies = Vec::new();
+        let outcome = self.send(destination, &changes, &mut replies).await;
+        for (key, place, untried) in creations.into_iter().filter(|it| it.1 < replies.len()) {
+            let mut answer = replies[place].clone();
+            match answer {
+                Ok(_) => self.accepted_options.extend(untried.cloned()),
+                Err(CallError::Failed(Failure::Refused(code)))
+                    if ServerError { code }.is_exists() =>
+                {
+                    answer = Ok(Reply::Done);
+                }
+                Err(_) => _ = self.used.remove(&changes[place].id),
+            }
+            answers.insert(key.clone(), answer);
+        }
+        outcome
+    }
+
+    /// Sends each change once, and collects the replies up to the first that finds the destination
+    /// unavailable.
+    async fn send(
+        &self,
+        destination: &impl ClusterAdmin,
+        changes: &[Change],
+        replies: &mut Vec<Answer>,
+    ) -> Result<(), CallError> {
+        let window = if destination.serializes_changes() { 1 } else { MAX_PIPELINED_CHANGES };
+        for part in changes.chunks(window) {
+            let answers = side_by_side(part, async |it| destination.attempt(&it.call).await).await;
+            let mut answers = part.iter().zip(answers);
+            while let Some((_, answer)) = answers.next() {
+                if let Err(error) = &answer
+                    && AdminError::new(destination.key(), error.clone()).is_unavailable()
+                {
+                    let behind = answers.filter(|(_, answer)| answer.is_ok());
+                    // If this fails too, the copies proceed with the ids that they have.
+                    let _ = self.undo(destination, behind.map(|it| it.0).collect()).await;
+                    return Err(error.clone());
+                }
+                replies.push(answer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes what these changes have just created under a wrong id, if nobody has used it.
+    async fn undo(
+        &self,
+        destination: &impl ClusterAdmin,
+        changes: Vec<&Change>,
+    ) -> Result<(), AdminError> {
+        if changes.is_empty() || self.originals.is_empty() {
+            return Ok(());
+        }
+        let (ids, empty) = monoio::join!(
+            self.scope.ids(destination),
+            self.scope.empty(destination, |topic| topic.messages_count == 0)
+        );
+        let is_misplaced = |(id, name): &(u32, String)| {
+            changes.iter().any(|it| *it.name == **name && it.id != *id)
+        };
+        let misplaced = BTreeSet::from_iter(ids?.into_iter().filter(is_misplaced).map(|it| it.1));
+        self.scope.delete(destination, &misplaced & &empty?).await
     }
 
     fn untried_options<'a>(&self, call: &'a Request) -> Option<&'a Vec<TopicOption>> {
@@ -120,15 +222,17 @@ impl IdSpace {
         chosen.filter(|id| *id < reach).or_else(lowest_free).unwrap_or(reach)
     }
 
-    /// Adds the requests after which the next creation gets `id`, and counts it as used.
-    fn make_lowest_free(&mut self, id: u32, calls: &mut Vec<Request>) {
+    /// Adds the changes after which the next creation gets `id`, and counts it as used.
+    fn make_lowest_free(&mut self, id: u32, changes: &mut Vec<Change>) {
         for free in (0..id).filter(|lower| self.used.insert(*lower)) {
             self.placeholders.insert(free);
             self.has_had_placeholders = true;
-            calls.push(self.scope.creation(placeholder(free)));
+            let name = placeholder(free);
+            changes.push(Change { call: self.scope.creation(name.clone()), name, id: free });
         }
         if self.placeholders.remove(&id) {
-            calls.push(self.scope.deletion(placeholder(id)));
+            let name = placeholder(id);
+            changes.push(Change { call: self.scope.deletion(name.clone()), name, id });
         }
         self.used.insert(id);
     }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::iggy_client::admin::testing::{QueuedAdmin, run_by_round_trips};
+use crate::iggy_client::event::Failure;
 use crate::iggy_wire::{TopicInfo, TopicOption};
 
 const BAD_OPTION: u32 = 1019;
@@ -17,6 +18,8 @@ struct Servers {
     refuses_placeholders: bool,
     /// The connection is lost after this many further changes.
     changes_left: Option<usize>,
+    /// After each of these numbers of changes, the server is too busy for one.
+    busy_after: BTreeSet<usize>,
     changes: usize,
     round_trips: usize,
 }
@@ -55,6 +58,7 @@ impl Servers {
             Request::Topics { .. } => {
                 return Ok(Reply::Topics(listed.values().map(info).collect()));
             }
+            _ if self.busy_after.remove(&self.changes) => return refused(57),
             Request::CreateTopic { options, .. } if !options.is_empty() => {
                 return refused(BAD_OPTION);
             }
@@ -94,6 +98,9 @@ impl Servers {
             turn.list([scope.clone()].into()).await.unwrap();
             let mut failed = Vec::new();
             for batch in batches {
+                if !turn.has_listed(&scope) {
+                    break;
+                }
                 let answers = turn.create(&batch.iter().map(call).collect()).await;
                 assert_eq!(answers.len(), batch.len());
                 failed
@@ -117,7 +124,7 @@ impl Servers {
 }
 
 #[test]
-fn topics_get_their_ids_in_any_order_and_after_an_interruption_at_any_change() {
+fn topics_get_their_ids_in_any_order_and_after_an_interruption_or_a_busy_server_at_any_change() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let up = topics((0..20).filter(|_| rng.bool()));
@@ -128,6 +135,11 @@ fn topics_get_their_ids_in_any_order_and_after_an_interruption_at_any_change() {
             Servers { up, changes_left: Some(rng.usize(1..50)), ..Servers::default() };
         servers.create(&batches);
         servers.changes_left = None;
+        assert_eq!(servers.create(&batches), [""; 0], "seed {seed}");
+        assert_eq!(servers.down, servers.up, "seed {seed}");
+
+        let busy_after = (0..3).map(|_| rng.usize(..40)).collect();
+        let mut servers = Servers { up: servers.up, busy_after, ..Servers::default() };
         assert_eq!(servers.create(&batches), [""; 0], "seed {seed}");
         assert_eq!(servers.down, servers.up, "seed {seed}");
     }
