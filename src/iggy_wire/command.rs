@@ -161,9 +161,9 @@ pub enum Request {
     CreateUser { user: Arc<str>, password: Secret, grants: Grants },
     /// → [`Reply::Tokens`]: the personal access tokens of this session's user.
     Tokens,
-    /// Only a benchmark's own stream and a placeholder are ever deleted.
+    /// Only a stream that this program has created is ever deleted.
     DeleteStream { stream: Arc<str> },
-    /// Apart from placeholders, only a benchmark and `tidegate prune` delete a topic.
+    /// Only `tidegate prune` deletes a topic that holds messages of users.
     DeleteTopic { stream: Arc<str>, topic: Arc<str> },
     /// → [`Reply::QueryBody`]: the statistics of the node.
     Stats,
