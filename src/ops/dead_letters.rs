@@ -355,7 +355,7 @@ async fn list(
     let mut count = 0_u64;
     let nothing = Progress::default();
     let skipped = if all { &nothing } else { &progress };
-    while let Some(stored) = reader.next(cluster, skipped).await.map_err(peer)? {
+    while let Some(stored) = reader.next(skipped).await.map_err(peer)? {
         if !target.takes(&stored) {
             continue;
         }

@@ -2,7 +2,8 @@
 //!
 //! Each partition has a [`PartitionCursor`]. Their messages are merged by the time at which the
 //! server appended them, and those of one partition always keep their order. Memory does not grow
-//! with the topic, because the cursors share [`BUFFER_BYTES`].
+//! with the topic, because the cursors share [`BUFFER_BYTES`]. The partitions are read side by
+//! side, so that a distant cluster costs as many round trips for many of them as for one.
 
 mod cursor;
 pub(crate) mod export;
@@ -17,15 +18,13 @@ use super::catalog::{find_topic, request_failure};
 use super::exit::{CommandFailure, Exit};
 use super::text::complain;
 use crate::batch::TopicName;
-use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, side_by_side_at_most};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::{MessageView, TopicInfo};
 use crate::time::UnixMicros;
 
-/// The polled messages that all waiting partitions may hold together. The partition that is being
-/// printed may hold one reply of any size in addition.
+/// The size of the polled messages that the waiting partitions aim to hold together. The partition
+/// that is being printed may hold one reply of any size in addition.
 const BUFFER_BYTES: u64 = 16 << 20;
-/// How many partitions are searched at once. Each search may receive a message of 64 MiB.
-const CONCURRENT_SEARCHES: usize = 4;
 /// How often `--follow` looks for new messages.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -140,7 +139,7 @@ impl<'a> TopicReader<'a> {
     /// Creates the cursors, each at the first offset to print.
     async fn open(&mut self) -> Result<(), AdminError> {
         let TailRequest { start, to_offset, .. } = *self.request;
-        let opened = side_by_side_at_most(CONCURRENT_SEARCHES, self.partitions(), async |id| {
+        let opened = try_side_by_side(self.partitions(), async |id| {
             let mut cursor = self.open_cursor(id).await?;
             let end = to_offset.map_or(cursor.end, |last| cursor.end.min(last.saturating_add(1)));
             let first = match start {
@@ -151,14 +150,37 @@ impl<'a> TopicReader<'a> {
             cursor.seek(first..end);
             Ok(cursor)
         });
-        self.cursors = opened.await.into_iter().collect::<Result<_, AdminError>>()?;
+        self.cursors = opened.await?;
         if let TailStart::Last(count) = start {
             last::seek_to_last(&mut self.cursors, count).await?;
         }
-        for cursor in self.cursors.iter_mut().filter(|_| self.request.follow) {
-            cursor.date_skipped_messages().await?;
+        if self.request.follow {
+            try_side_by_side(&mut self.cursors, async |it| it.date_skipped_messages().await)
+                .await?;
         }
         Ok(())
+    }
+
+    /// Like [`PartitionCursor::next_time`] for the cursor at `index`. If that one has to poll, the
+    /// others that have room read ahead in the same round trip.
+    async fn next_time(
+        &mut self,
+        index: usize,
+        share: u64,
+    ) -> Result<Option<UnixMicros>, AdminError> {
+        if self.cursors[index].needs_poll() {
+            let cursors = self.cursors.iter_mut().enumerate();
+            let due = cursors.filter(|(at, cursor)| *at == index || cursor.has_room(share));
+            let polls = try_side_by_side(due, async |(at, cursor)| {
+                cursor.poll(share).await?;
+                if at != index {
+                    cursor.shrink_to(share);
+                }
+                Ok(())
+            });
+            polls.await?;
+        }
+        self.cursors[index].next_time(share).await
     }
 
     /// Prints the messages up to the ends that the cursors know, the oldest first.
@@ -167,13 +189,15 @@ impl<'a> TopicReader<'a> {
         output: &mut impl TailOutput,
     ) -> Result<ControlFlow<TailEnd>, AdminError> {
         let share = self.share();
-        let mut waiting = BTreeSet::new();
-        for (index, cursor) in self.cursors.iter_mut().enumerate() {
-            waiting.extend(cursor.next_time(share).await?.map(|time| (time, index)));
-            cursor.shrink_to(share);
-        }
+        let first_places =
+            try_side_by_side(self.cursors.iter_mut().enumerate(), async |(at, it)| {
+                let time = it.next_time(share).await?;
+                it.shrink_to(share);
+                Ok(time.map(|time| (time, at)))
+            });
+        let mut waiting = BTreeSet::from_iter(first_places.await?.into_iter().flatten());
         while let Some((_, index)) = waiting.pop_first() {
-            while let Some(time) = self.cursors[index].next_time(share).await? {
+            while let Some(time) = self.next_time(index, share).await? {
                 if waiting.first().is_some_and(|other| *other < (time, index)) {
                     waiting.insert((time, index));
                     break;
@@ -289,10 +313,9 @@ impl<'a> TopicReader<'a> {
         self.info = info;
         self.cursors.retain(|cursor| cursor.partition < self.info.partitions_count);
         self.refresh_cursors(is_in_outage).await?;
-        for partition in self.partitions().skip(self.cursors.len()) {
-            let cursor = self.open_cursor(partition).await?;
-            self.cursors.push(cursor);
-        }
+        let added = self.partitions().skip(self.cursors.len());
+        let opened = try_side_by_side(added, async |id| self.open_cursor(id).await).await?;
+        self.cursors.extend(opened);
         Ok(true)
     }
 
@@ -305,21 +328,30 @@ impl<'a> TopicReader<'a> {
             let listed_end = info.partition(cursor.partition).map(|row| row.end());
             is_in_outage || listed_end != Some(cursor.end) || !cursor.is_at_end()
         };
+        let seen = self.cursors.iter().filter(|cursor| cursor.has_seen_messages());
+        let sample = seen.min_by_key(|cursor| !has_changed(cursor)).map(|cursor| cursor.partition);
         let changed = self.cursors.iter().filter(|cursor| has_changed(cursor)).count();
+        let (due, mut others): (Vec<_>, Vec<_>) =
+            self.cursors.iter_mut().partition(|it| has_changed(it) || Some(it.partition) == sample);
+        others.retain(|cursor| cursor.has_seen_messages());
         let was_purging = std::mem::take(&mut self.has_restarted);
-        let mut has_checked = false;
-        for cursor in &mut self.cursors {
-            let is_changed = has_changed(cursor);
-            let needs_check = !has_checked || was_purging || self.has_restarted;
-            if is_changed {
-                // The partition may have another leader by now.
-                cursor.log = self.cluster.partition(&self.topic, cursor.partition, info).await?;
-            } else if !(needs_check && cursor.has_seen_messages()) {
-                continue;
+        for cursors in [due, others] {
+            let restarts = try_side_by_side(cursors, async |cursor| {
+                let is_changed = has_changed(cursor);
+                if is_changed {
+                    // The partition may have another leader by now.
+                    cursor.log =
+                        self.cluster.partition(&self.topic, cursor.partition, info).await?;
+                }
+                let has_restarted = cursor.refresh(is_changed).await?;
+                cursor.shrink_to(BUFFER_BYTES / changed.max(1) as u64);
+                Ok(has_restarted)
+            });
+            let restarts = restarts.await?;
+            self.has_restarted |= restarts.contains(&true);
+            if !was_purging && !self.has_restarted {
+                break;
             }
-            has_checked |= cursor.has_seen_messages();
-            self.has_restarted |= cursor.refresh(is_changed).await?;
-            cursor.shrink_to(BUFFER_BYTES / changed.max(1) as u64);
         }
         Ok(())
     }

@@ -270,3 +270,23 @@ fn topics_are_listed_and_a_mistyped_name_gets_the_nearest() {
         assert!(out.is_empty() && err.contains(said), "{words}: {out}{err}");
     }
 }
+
+/// A command that waited for each reply would send several pieces for each partition.
+#[test]
+fn many_partitions_share_their_round_trips() {
+    let Some(rig) = Rig::new("many_partitions_share", ServerVersion::V0_9, 1) else { return };
+    rig.brokers.down.add_partitions("shop", "orders", 97).unwrap();
+    // Each partition is printed for some time while the others wait.
+    (0..200).for_each(|turn| rig.append(turn % 100, turn * 50..(turn + 1) * 50));
+    let proxy = Proxy::start(&rig.brokers.pair.down.address());
+    proxy.delay(Duration::from_millis(15));
+    let config = Config::between(rig.brokers.pair.up.address(), proxy.address());
+    let config = config.topic(&TopicName::new("shop", "orders"));
+    std::fs::write(rig.home.config_file(), config.text(&rig.home)).unwrap();
+    for (options, first) in [("", 9990), ("--from-offset 0", 0), ("--since 1h", 0)] {
+        let before = proxy.pieces_sent();
+        rig.assert_prints(options, first..10_000);
+        let pieces = proxy.pieces_sent() - before;
+        assert!(pieces < 150, "{options}: {pieces} pieces");
+    }
+}

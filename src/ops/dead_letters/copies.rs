@@ -4,6 +4,7 @@
 //! A message is recognised by its [`digest`]. Equal messages are counted: if two are to be sent and
 //! the destination has one, the other is sent.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
@@ -32,15 +33,14 @@ pub(super) struct ExistingCopies {
 impl ExistingCopies {
     /// Reads the messages of the period once in advance.
     pub async fn of_period(
-        cluster: &AdminClient,
-        reader: &mut LetterReader,
+        reader: &mut LetterReader<'_>,
         period: Period,
     ) -> Result<ExistingCopies, AdminError> {
         let mut wanted = HashSet::new();
         // The period may hold copies, whose originals were appended soon after their origin time.
         let mut earliest_origin = u64::MAX;
         reader
-            .read_ahead(cluster, &Progress::default(), |letter| {
+            .read_ahead(&Progress::default(), |letter| {
                 let message = letter.message();
                 wanted.insert(digest(&message));
                 earliest_origin = earliest_origin.min(message.origin_timestamp);
@@ -79,9 +79,9 @@ impl ExistingCopies {
         cluster: &AdminClient,
         topic: &TopicName,
     ) -> Result<HashMap<u64, u64>, AdminError> {
-        let mut counts = HashMap::new();
-        let Some(info) = cluster.topic(topic).await? else { return Ok(counts) };
-        for partition in 0..info.partitions_count {
+        let Some(info) = cluster.topic(topic).await? else { return Ok(HashMap::new()) };
+        let counts = RefCell::new(HashMap::new());
+        let visited = try_side_by_side(0..info.partitions_count, async |partition| {
             let log = cluster.partition_to_continue(topic, partition, info.created_at).await?;
             let log = log.with_sizes_of(&info);
             let end = log.log_end().await?;
@@ -91,12 +91,13 @@ impl ExistingCopies {
             };
             let count = |found: u64| {
                 if self.wanted.contains(&found) {
-                    *counts.entry(found).or_default() += 1;
+                    *counts.borrow_mut().entry(found).or_default() += 1;
                 }
                 ControlFlow::Continue(())
             };
-            visit_digests(&log, from..end, count).await?;
-        }
-        Ok(counts)
+            visit_digests(&log, from..end, count).await
+        });
+        visited.await?;
+        Ok(counts.take())
     }
 }

@@ -29,7 +29,7 @@ pub(super) async fn run(
         progress.discard_expired(partition, offsets);
     }
     let mut reasons = BTreeMap::<String, u64>::new();
-    while let Some(letter) = reader.next(cluster, &progress).await.map_err(peer)? {
+    while let Some(letter) = reader.next(&progress).await.map_err(peer)? {
         let message = letter.message();
         if target.takes(&letter) {
             let reason = stored_reason(&message).unwrap_or("not_a_dead_letter");

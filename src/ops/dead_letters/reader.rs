@@ -1,6 +1,7 @@
 //! Reads a topic up to the end that it had when the command started. The letters, or ordinary
 //! messages, of its partitions are merged into the order in which the source has read them.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
 
@@ -8,14 +9,16 @@ use super::filter::LetterFilter;
 use super::order::{PendingUpstreamOffsets, ReadOrder};
 use crate::batch::TopicName;
 use crate::control::dead_letters::progress::{Progress, digest, is_replaced};
-use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
+use crate::iggy_client::admin::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, try_side_by_side,
+};
 use crate::iggy_wire::{MessageView, Record};
 use crate::time::UnixMicros;
 
 /// The messages of one poll.
 pub(super) const POLL_COUNT: u32 = 1000;
-/// The fewest messages of one poll, when many partitions share [`POLL_COUNT`].
-const MIN_POLL_COUNT: u32 = 16;
+/// The size of the replies to one poll of each partition together, for messages of the mean size.
+const ROUND_BYTES: u64 = 8 << 20;
 
 /// The times at which messages were appended, from `since` to just before `until`.
 #[derive(Clone, Copy, Debug)]
@@ -64,50 +67,54 @@ impl StoredLetter {
     }
 }
 
-pub(super) struct LetterReader {
-    topic: TopicName,
-    created_at: u64,
-    partitions: Vec<PartitionReader>,
+#[derive(Default)]
+pub(super) struct LetterReader<'a> {
+    partitions: Vec<PartitionReader<'a>>,
     pending_upstream_offsets: PendingUpstreamOffsets,
 }
 
-struct PartitionReader {
+struct PartitionReader<'a> {
+    log: PartitionClient<'a>,
     partition: u32,
     /// Retention has removed the offsets below.
     start: u64,
     /// The offsets that have not been polled yet.
     unread: Range<u64>,
     polled: VecDeque<StoredLetter>,
+    poll_count: u64,
 }
 
-impl LetterReader {
+impl<'a> LetterReader<'a> {
     /// Also removes from `progress` the partitions that no longer hold the settled letters.
     pub async fn open(
-        cluster: &AdminClient,
+        cluster: &'a AdminClient,
         topic: &TopicName,
         progress: &mut Progress,
-    ) -> Result<LetterReader, AdminError> {
+    ) -> Result<LetterReader<'a>, AdminError> {
         let info = cluster.topic(topic).await?;
-        let (created_at, partitions) =
-            info.map_or((0, 0), |it| (it.created_at, it.partitions_count));
-        progress.select(topic, created_at);
-        let mut readers = Vec::new();
-        for partition in 0..partitions {
-            let log = cluster.partition_created_at(topic, partition, created_at).await?;
+        progress.select(topic, info.as_ref().map_or(0, |it| it.created_at));
+        let mut reader = LetterReader::default();
+        let Some(info) = info else { return Ok(reader) };
+        let mean_bytes = info.size.checked_div(info.messages_count).unwrap_or(0);
+        let fitting = ROUND_BYTES / mean_bytes.saturating_mul(info.partitions_count.into()).max(1);
+        let poll_count = fitting.clamp(1, POLL_COUNT.into());
+        let opened = try_side_by_side(0..info.partitions_count, async |partition| {
+            let log = cluster.partition(topic, partition, &info).await?;
             let end = log.log_end().await?;
-            if is_replaced(&log, end, progress.last(partition)).await? {
-                progress.forget(partition);
-            }
+            let is_new_log = is_replaced(&log, end, progress.last(partition)).await?;
             let start = log.log_start().await?;
+            let unread = start..end;
             let polled = VecDeque::new();
-            readers.push(PartitionReader { partition, start, unread: start..end, polled });
+            Ok((PartitionReader { log, partition, start, unread, polled, poll_count }, is_new_log))
+        });
+        let opened = opened.await?;
+        for (partition, is_new_log) in opened {
+            if is_new_log {
+                progress.forget(partition.partition);
+            }
+            reader.partitions.push(partition);
         }
-        Ok(LetterReader {
-            topic: topic.clone(),
-            created_at,
-            partitions: readers,
-            pending_upstream_offsets: PendingUpstreamOffsets::default(),
-        })
+        Ok(reader)
     }
 
     pub fn partitions(&self) -> u32 {
@@ -115,22 +122,18 @@ impl LetterReader {
     }
 
     /// Leaves out the messages that were appended outside `period`.
-    pub async fn limit_to(
-        &mut self,
-        cluster: &AdminClient,
-        period: Period,
-    ) -> Result<(), AdminError> {
-        for PartitionReader { partition, unread, .. } in &mut self.partitions {
-            let log =
-                cluster.partition_created_at(&self.topic, *partition, self.created_at).await?;
+    pub async fn limit_to(&mut self, period: Period) -> Result<(), AdminError> {
+        let limited = try_side_by_side(&mut self.partitions, async |reader| {
+            let PartitionReader { log, unread, .. } = reader;
             if let Some(until) = period.until {
                 unread.end = log.first_since(until).await?.unwrap_or(u64::MAX).min(unread.end);
             }
             if let Some(since) = period.since {
                 unread.start = log.first_since(since).await?.unwrap_or(u64::MAX).min(unread.end);
             }
-        }
-        Ok(())
+            Ok(())
+        });
+        limited.await.map(drop)
     }
 
     /// The partitions and offsets that retention has removed before they were settled.
@@ -152,7 +155,6 @@ impl LetterReader {
     /// that [`LetterReader::next`] can keep their order. Only the wanted letters count.
     pub async fn index_upstream_offsets(
         &mut self,
-        cluster: &AdminClient,
         skipped: &Progress,
         is_wanted: impl Fn(&StoredLetter) -> bool,
     ) -> Result<(), AdminError> {
@@ -160,7 +162,7 @@ impl LetterReader {
             return Ok(());
         }
         let mut pending = PendingUpstreamOffsets::default();
-        self.read_ahead(cluster, skipped, |letter| {
+        self.read_ahead(skipped, |letter| {
             if is_wanted(letter) {
                 pending.insert(&letter.message());
             }
@@ -173,32 +175,29 @@ impl LetterReader {
     /// Shows each letter that is not in `skipped` to `visit`, and leaves them all unread.
     pub async fn read_ahead(
         &mut self,
-        cluster: &AdminClient,
         skipped: &Progress,
-        mut visit: impl FnMut(&StoredLetter),
+        visit: impl FnMut(&StoredLetter),
     ) -> Result<(), AdminError> {
-        for index in 0..self.partitions.len() {
-            let all = self.partitions[index].unread.clone();
-            while !self.partitions[index].unread.is_empty() {
-                self.poll(cluster, skipped, index, POLL_COUNT).await?;
-                self.partitions[index].polled.drain(..).for_each(|letter| visit(&letter));
+        let visit = RefCell::new(visit);
+        let visited = try_side_by_side(&mut self.partitions, async |reader| {
+            let all = reader.unread.clone();
+            while !reader.unread.is_empty() {
+                reader.poll(skipped).await?;
+                reader.polled.drain(..).for_each(|letter| visit.borrow_mut()(&letter));
             }
-            self.partitions[index].unread = all;
-        }
-        Ok(())
+            reader.unread = all;
+            Ok(())
+        });
+        visited.await.map(drop)
     }
 
     /// The next letter that is not in `skipped`. The letters of one partition keep their order.
-    pub async fn next(
-        &mut self,
-        cluster: &AdminClient,
-        skipped: &Progress,
-    ) -> Result<Option<StoredLetter>, AdminError> {
-        let count = (POLL_COUNT / self.partitions.len().max(1) as u32).max(MIN_POLL_COUNT);
-        for index in 0..self.partitions.len() {
-            while self.partitions[index].needs_poll() {
-                self.poll(cluster, skipped, index, count).await?;
-            }
+    pub async fn next(&mut self, skipped: &Progress) -> Result<Option<StoredLetter>, AdminError> {
+        // When one partition has to be polled, those with room read ahead in the same round trip.
+        while self.partitions.iter().any(PartitionReader::needs_poll) {
+            let due =
+                self.partitions.iter_mut().filter(|it| (it.polled.len() as u64) < it.poll_count);
+            try_side_by_side(due, async |reader| reader.poll(skipped).await).await?;
         }
         let pending = &mut self.pending_upstream_offsets;
         let readers = self.partitions.iter_mut().filter(|reader| !reader.polled.is_empty());
@@ -209,34 +208,27 @@ impl LetterReader {
         let letter = earliest.and_then(|reader| reader.polled.pop_front());
         Ok(letter.inspect(|letter| pending.remove(&letter.message())))
     }
+}
 
-    async fn poll(
-        &mut self,
-        cluster: &AdminClient,
-        skipped: &Progress,
-        index: usize,
-        count: u32,
-    ) -> Result<(), AdminError> {
-        let PartitionReader { partition, unread, polled, .. } = &mut self.partitions[index];
+impl PartitionReader<'_> {
+    fn needs_poll(&self) -> bool {
+        self.polled.is_empty() && !self.unread.is_empty()
+    }
+
+    async fn poll(&mut self, skipped: &Progress) -> Result<(), AdminError> {
+        let PartitionReader { log, partition, unread, polled, poll_count, .. } = self;
         let skipped = skipped.settled(*partition);
         unread.start = skipped.first_lacking(unread.start);
         if unread.start >= unread.end {
             return Ok(());
         }
-        let log = cluster.partition_created_at(&self.topic, *partition, self.created_at).await?;
-        let count = u32::try_from(unread.end - unread.start).map_or(count, |left| left.min(count));
+        let count = (unread.end - unread.start).min(*poll_count) as u32;
         let records = log.read_from(unread.start, count).await?;
         unread.start = records.last().map_or(unread.end, Record::next_offset);
         let messages = records.iter().flat_map(Record::messages);
         let new = messages.filter(|it| it.offset < unread.end && !skipped.contains(it.offset));
         polled.extend(new.map(|message| StoredLetter::new(*partition, &message)));
         Ok(())
-    }
-}
-
-impl PartitionReader {
-    fn needs_poll(&self) -> bool {
-        self.polled.is_empty() && !self.unread.is_empty()
     }
 }
 

@@ -146,7 +146,7 @@ impl ResendJob<'_> {
     }
 }
 
-impl Resender<'_> {
+impl<'r> Resender<'r> {
     async fn all(&mut self) -> Result<(), CommandFailure> {
         self.sender.recover().await?;
         let mut reader = self.open().await.map_err(peer)?;
@@ -182,30 +182,33 @@ impl Resender<'_> {
         }
     }
 
-    async fn open(&mut self) -> Result<LetterReader, AdminError> {
+    async fn open(&mut self) -> Result<LetterReader<'r>, AdminError> {
         let (cluster, target) = (self.cluster, self.target);
         let progress = &mut self.sender.progress;
         let mut reader = LetterReader::open(cluster, &target.topic, progress).await?;
         self.read_partitions = reader.partitions();
         if let ResendJob::Reroute(period) = self.job {
-            reader.limit_to(cluster, period).await?;
-            self.copies = ExistingCopies::of_period(cluster, &mut reader, period).await?;
+            reader.limit_to(period).await?;
+            self.copies = ExistingCopies::of_period(&mut reader, period).await?;
             return Ok(reader);
         }
         self.counts.expired = reader.count_expired(progress, &target.filter);
         if target.is_routed_mirror {
-            reader.index_upstream_offsets(cluster, progress, |it| target.takes(it)).await?;
+            reader.index_upstream_offsets(progress, |it| target.takes(it)).await?;
         }
         Ok(reader)
     }
 
     /// The next letters. There are none at the end of the topic.
-    async fn read_round(&self, reader: &mut LetterReader) -> Result<Vec<StoredLetter>, AdminError> {
+    async fn read_round(
+        &self,
+        reader: &mut LetterReader<'_>,
+    ) -> Result<Vec<StoredLetter>, AdminError> {
         let mut letters = Vec::new();
         let mut bytes = 0;
         while letters.len() < MAX_COLLECTED_LETTERS
             && bytes < MAX_COLLECTED_BYTES
-            && let Some(letter) = reader.next(self.cluster, &self.sender.progress).await?
+            && let Some(letter) = reader.next(&self.sender.progress).await?
         {
             if matches!(self.job, ResendJob::Reroute(_)) || self.target.takes(&letter) {
                 let message = letter.message();

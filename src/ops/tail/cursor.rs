@@ -5,7 +5,7 @@
 //! newer than all that it has seen. That is normally the next message, or none, so the question
 //! transfers nothing twice. After a purge, the answer has an offset that the cursor has passed.
 //!
-//! Each further poll overlaps the last message taken. The records of any other poll may belong to a
+//! Each further poll overlaps the last message polled. The records of any other poll may belong to a
 //! topic that has taken the name, so the caller looks the topic up before it prints them.
 
 use std::collections::VecDeque;
@@ -41,8 +41,11 @@ pub(super) struct PartitionCursor<'a> {
     anchor: Option<(u64, Fingerprint)>,
     /// The offsets that have not been taken yet.
     unread: Range<u64>,
-    /// The first records of `unread`. They share the buffer of one reply, of `reply_bytes`.
+    /// The first records of `unread`. They keep the buffers of their replies in memory.
     polled: VecDeque<Record>,
+    /// The offset at which the next poll begins.
+    polled_end: u64,
+    /// The size of the latest reply.
     reply_bytes: u64,
     poll_count: u32,
     /// No message below the offset `seen_end` was appended after `seen_until`.
@@ -77,6 +80,7 @@ impl<'a> PartitionCursor<'a> {
             anchor: None,
             unread: 0..end,
             polled: VecDeque::new(),
+            polled_end: 0,
             reply_bytes: 0,
             poll_count: FIRST_POLL_COUNT,
             seen_end: 0,
@@ -93,6 +97,7 @@ impl<'a> PartitionCursor<'a> {
     }
 
     pub fn seek(&mut self, offsets: Range<u64>) {
+        self.polled_end = offsets.start;
         self.unread = offsets;
         self.polled.clear();
     }
@@ -146,6 +151,7 @@ impl<'a> PartitionCursor<'a> {
         match newer {
             Some(record) if first == Some(start) => {
                 self.reply_bytes = record.len() as u64;
+                self.polled_end = record.next_offset();
                 self.polled.push_back(record);
                 self.needs_lookup = true;
             }
@@ -161,11 +167,23 @@ impl<'a> PartitionCursor<'a> {
         self.seen_until = self.seen_until.max(record.appended_at());
     }
 
+    pub fn needs_poll(&self) -> bool {
+        self.polled.is_empty() && !self.is_at_end()
+    }
+
+    /// Whether the cursor can read ahead, if it may hold about `bytes`. Large messages are polled
+    /// only when they are due, because [`PartitionCursor::shrink_to`] would drop them.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.polled_end < self.unread.end
+            && self.reply_bytes <= bytes
+            && size_of_records(&self.polled) < bytes.min(POLL_BYTES) / 2
+    }
+
     /// The time at which the next record was appended, or `None` at the end of the range. If no
     /// record is buffered, this polls for about `bytes`.
     pub async fn next_time(&mut self, bytes: u64) -> Result<Option<UnixMicros>, AdminError> {
-        if self.polled.is_empty() && !self.is_at_end() {
-            self.poll(bytes.min(POLL_BYTES)).await?;
+        if self.needs_poll() {
+            self.poll(bytes).await?;
         }
         Ok(self.polled.front().map(Record::appended_at))
     }
@@ -173,16 +191,21 @@ impl<'a> PartitionCursor<'a> {
     /// Takes the record that [`PartitionCursor::next_time`] has found.
     pub fn take_record(&mut self) -> Option<Record> {
         let record = self.polled.pop_front()?;
-        self.unread.start = record.next_offset();
-        self.anchor = record.messages().last().map(|last| (last.offset, fingerprint(&last)));
+        self.skip_to_next_record();
+        self.anchor = anchor_of(&record);
         self.mark_seen(&record);
         Some(record)
     }
 
-    /// Frees the buffer if it is larger than `bytes`. Its records are polled again later.
+    /// Passes the offsets before the next record, for which the polls have returned nothing.
+    fn skip_to_next_record(&mut self) {
+        self.unread.start = self.polled.front().map_or(self.polled_end, Record::first_offset);
+    }
+
+    /// Frees the buffers if the latest is larger than `bytes`. Their records are polled again.
     pub fn shrink_to(&mut self, bytes: u64) {
         if self.reply_bytes > bytes {
-            self.polled.clear();
+            self.seek(self.unread());
         }
     }
 
@@ -193,12 +216,15 @@ impl<'a> PartitionCursor<'a> {
         complain(&format!("warning: {topic:#} partition {partition} on {cluster}: {text}"));
     }
 
-    async fn poll(&mut self, bytes: u64) -> Result<(), AdminError> {
-        let Range { start, end } = self.unread;
+    /// Adds about half of `bytes` to the buffered records.
+    pub async fn poll(&mut self, bytes: u64) -> Result<(), AdminError> {
+        let start = self.polled_end;
+        let end = self.unread.end;
         let count = self.poll_count.min(u32::try_from(end - start).unwrap_or(u32::MAX));
         let Some(records) = self.read_tied(start, count).await? else {
             self.warn(&format!("it was purged or replaced before offset {start} was read"));
-            self.unread.start = end;
+            self.polled_end = end;
+            self.skip_to_next_record();
             self.has_missed_messages = true;
             return Ok(());
         };
@@ -206,18 +232,19 @@ impl<'a> PartitionCursor<'a> {
         if first != Some(start) {
             self.check_skipped(first).await?;
         }
-        self.unread.start = first.unwrap_or(end).min(end);
+        self.polled_end = records.last().map_or(end, Record::next_offset).min(end);
 
-        self.reply_bytes = records.iter().map(|record| record.len() as u64).sum();
+        self.reply_bytes = size_of_records(&records);
         let received: u32 = records.iter().map(Record::count).sum();
         // Half of the allowance leaves room for messages that are larger than the last ones.
-        let fitting = bytes / 2 * u64::from(received) / self.reply_bytes.max(1);
+        let fitting = bytes.min(POLL_BYTES) / 2 * u64::from(received) / self.reply_bytes.max(1);
         let most = received.saturating_mul(POLL_GROWTH).clamp(1, MAX_POLL_COUNT);
         self.poll_count = u32::try_from(fitting).unwrap_or(most).clamp(1, most);
 
         let wanted = records.iter().filter(|record| record.first_offset() < end);
         let left = |record: &Record| u32::try_from(end - record.first_offset()).unwrap_or(u32::MAX);
-        self.polled = wanted.map(|record| record.truncated(left(record))).collect();
+        self.polled.extend(wanted.map(|record| record.truncated(left(record))));
+        self.skip_to_next_record();
         Ok(())
     }
 
@@ -228,7 +255,8 @@ impl<'a> PartitionCursor<'a> {
         count: u32,
     ) -> Result<Option<Vec<Record>>, AdminError> {
         // A message that needs a poll of its own would be read twice.
-        let anchor = self.anchor.filter(|(offset, _)| offset + 1 == start && self.poll_count > 1);
+        let anchor = self.polled.back().map_or(self.anchor, anchor_of);
+        let anchor = anchor.filter(|(offset, _)| offset + 1 == start && self.poll_count > 1);
         if let Some((offset, expected)) = anchor {
             let records = self.log.read_from(offset, count + 1).await?;
             let is_same = begins_with(&records, offset, expected);
@@ -244,7 +272,8 @@ impl<'a> PartitionCursor<'a> {
     /// Warns if messages are missing before the offset `found`, which a poll has returned instead
     /// of the requested one. A hole, which a server leaves after a crash, never had any messages.
     async fn check_skipped(&mut self, found: Option<u64>) -> Result<(), AdminError> {
-        let Range { start, end } = self.unread;
+        let start = self.polled_end;
+        let end = self.unread.end;
         let oldest = self.log.log_start().await?;
         if oldest > start {
             let last = oldest.min(end) - 1;
@@ -257,4 +286,12 @@ impl<'a> PartitionCursor<'a> {
         self.has_missed_messages = true;
         Ok(())
     }
+}
+
+fn anchor_of(record: &Record) -> Option<(u64, Fingerprint)> {
+    record.messages().last().map(|last| (last.offset, fingerprint(&last)))
+}
+
+fn size_of_records<'r>(records: impl IntoIterator<Item = &'r Record>) -> u64 {
+    records.into_iter().map(|record| record.len() as u64).sum()
 }

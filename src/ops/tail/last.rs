@@ -3,10 +3,11 @@
 //! Subtracting their number from the end offset is not enough. The newest messages may be spread
 //! unevenly over the partitions, and a server that has crashed skips millions of offsets.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use super::cursor::PartitionCursor;
-use crate::iggy_client::admin::{AdminError, PartitionClient};
+use crate::iggy_client::admin::{AdminError, PartitionClient, try_side_by_side};
 use crate::iggy_wire::{PollFrom, Record};
 use crate::time::UnixMicros;
 
@@ -25,11 +26,12 @@ pub(super) async fn seek_to_last(
     cursors: &mut [PartitionCursor<'_>],
     count: u32,
 ) -> Result<(), AdminError> {
-    let mut newest = BTreeSet::new();
-    for (index, cursor) in cursors.iter().enumerate() {
-        add_newest(&mut newest, count as usize, index, cursor).await?;
-    }
-    for place in newest.iter().rev() {
+    let newest = RefCell::new(BTreeSet::new());
+    let searches = try_side_by_side(cursors.iter().enumerate(), async |(index, cursor)| {
+        add_newest(&newest, count as usize, index, cursor).await
+    });
+    searches.await?;
+    for place in newest.take().iter().rev() {
         let cursor = &mut cursors[place.cursor_index];
         cursor.seek(place.offset..cursor.unread().end);
     }
@@ -38,7 +40,7 @@ pub(super) async fn seek_to_last(
 
 /// Reads one partition backwards, for as long as its messages are among the `count` newest.
 async fn add_newest(
-    newest: &mut BTreeSet<MessagePlace>,
+    newest: &RefCell<BTreeSet<MessagePlace>>,
     count: usize,
     cursor_index: usize,
     cursor: &PartitionCursor<'_>,
@@ -50,6 +52,7 @@ async fn add_newest(
         let start = end.saturating_sub(wanted.min(STEP_OFFSETS));
         let found = append_times(&cursor.log, start, end).await?;
         end = if found.is_empty() { end_before(&cursor.log, start).await? } else { start };
+        let mut newest = newest.borrow_mut();
         for (offset, time) in found.into_iter().rev() {
             // The server's clock may have been set back, but the offsets decide the order.
             appended_at = appended_at.min(time);

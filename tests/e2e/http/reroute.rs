@@ -1,12 +1,13 @@
 //! `tidegate reroute` on the topics of a daemon that receives webhooks.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tidegate::loopback::{Fault, Scope, Times};
+use tidegate::loopback::{Fault, Message, Scope, Times};
 use tidegate::time::UnixMicros;
 
 use super::Rig;
+use crate::support::Proxy;
 
 const BY_TYPE: &str = "{ topic = '{field.type}' }";
 
@@ -158,4 +159,35 @@ fn a_dead_letter_topic_a_missing_topic_and_a_mistyped_reason_are_refused() {
         let (code, said) = rig.run(&Vec::from_iter(line.split(' ')));
         assert!(code == 2 && said.contains(words), "{line}: {said}");
     }
+}
+
+/// A command that waited for each reply would send several pieces for each partition.
+#[test]
+fn many_partitions_share_the_round_trips_of_a_reroute_and_a_listing() {
+    let rig = Rig::new(&keys(BY_TYPE));
+    assert!(rig.broker.create_topic("hooks", "other", 100));
+    assert!(rig.broker.create_topic("hooks", "paid", 100));
+    let message = |number: u32| Message {
+        id: u128::from(number) + 1,
+        origin_timestamp: number.into(),
+        payload: event("paid", number).into_bytes().into(),
+        user_headers: Vec::new().into(),
+    };
+    for partition in 0..100 {
+        let messages = Vec::from_iter((partition * 50..(partition + 1) * 50).map(message));
+        rig.broker.append("hooks", "other", partition, &messages).unwrap();
+    }
+    let address = rig.broker.address().to_string();
+    let proxy = Proxy::start(&address);
+    proxy.delay(Duration::from_millis(15));
+    let config = std::fs::read_to_string(rig.home.config_file()).unwrap();
+    let config = config.replace(&address, &proxy.address().to_string());
+    std::fs::write(rig.home.config_file(), config).unwrap();
+
+    let (code, out) = rig.run(&["dead-letters", "list", "--topic", "hooks/other"]);
+    assert!(code == 0 && out.contains("5000 dead letters"), "{out}");
+    let listing = proxy.pieces_sent();
+    assert_eq!(reroute(&rig, "--since 1h", 0)["rerouted"], 5000);
+    let rerouting = proxy.pieces_sent() - listing;
+    assert!(listing < 100 && rerouting < 250, "{listing} and {rerouting} pieces");
 }
