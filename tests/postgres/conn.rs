@@ -151,23 +151,20 @@ fn a_link_asks_and_answers_and_ends_a_question_that_takes_too_long() {
         let plan = Arc::new(plan(shared_server()));
         let mut link = PgLink::open(plan, false, resolver()).await.expect("a link");
         assert_eq!(link.server().parameters["TimeZone"], "UTC");
-        let rows = link
-            .ask_within(PgCommand::Query("SELECT 1 + 1".into()), LONG)
-            .await
-            .expect("an answer");
-        assert_eq!(rows[0].rows, [[Some("2".to_owned())]]);
-        let refused =
-            link.ask_within(PgCommand::Query("SELECT nonsense".into()), LONG).await.unwrap_err();
+        link.send(PgCommand::Query("SELECT nonsense".into()));
+        link.send(PgCommand::Query("SELECT 1 + 1".into()));
+        let refused = link.answer_within(LONG).await.unwrap_err();
         assert!(matches!(refused, PgLinkError::Server(_)), "{refused}");
+        let rows = link.answer_within(LONG).await.expect("an answer");
+        assert_eq!(rows[0].rows, [[Some("2".to_owned())]]);
         let begun = Instant::now();
         let limit = Duration::from_millis(200);
-        let late = link
-            .ask_within(PgCommand::Query("SELECT pg_sleep(20)".into()), limit)
-            .await
-            .unwrap_err();
+        link.send(PgCommand::Query("SELECT pg_sleep(20)".into()));
+        let late = link.answer_within(limit).await.unwrap_err();
         assert_eq!(late, PgLinkError::TimedOut(limit));
         assert!(begun.elapsed() < Duration::from_secs(5));
-        let after = link.ask_within(PgCommand::Query("SELECT 1".into()), LONG).await.unwrap_err();
+        link.send(PgCommand::Query("SELECT 1".into()));
+        let after = link.answer_within(LONG).await.unwrap_err();
         assert_eq!(after, PgLinkError::Conn(PgConnError::Closed));
         link.close().await;
     });

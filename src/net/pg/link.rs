@@ -70,11 +70,17 @@ impl PgLink {
         &self.info
     }
 
-    async fn ask(&mut self, command: PgCommand) -> Result<Vec<Rows>, PgLinkError> {
+    /// Sends a simple or an extended query. Several may be outstanding, and are answered in order.
+    pub fn send(&self, command: PgCommand) {
+        if self.ended.is_none() {
+            self.conn.command(command);
+        }
+    }
+
+    async fn answer(&mut self) -> Result<Vec<Rows>, PgLinkError> {
         if let Some(cause) = &self.ended {
             return Err(cause.clone().into());
         }
-        self.conn.command(command);
         loop {
             match self.events.next_input().await {
                 (_, PgEvent::Answer(answer)) => return Ok(answer?),
@@ -93,19 +99,15 @@ impl PgLink {
         }
     }
 
-    /// Sends a simple or an extended query, and waits for its answer within `limit`.
-    pub async fn ask_within(
-        &mut self,
-        command: PgCommand,
-        limit: Duration,
-    ) -> Result<Vec<Rows>, PgLinkError> {
+    /// Waits at most `limit` for the answer to the oldest outstanding query.
+    pub async fn answer_within(&mut self, limit: Duration) -> Result<Vec<Rows>, PgLinkError> {
         let expired = std::cell::Cell::new(false);
         let conn = self.conn.clone();
         let expire = || {
             expired.set(true);
             conn.close();
         };
-        let outcome = with_alarm(self.ask(command), monoio::time::sleep(limit), expire).await;
+        let outcome = with_alarm(self.answer(), monoio::time::sleep(limit), expire).await;
         match outcome {
             Err(PgLinkError::Conn(PgConnError::Closed)) if expired.get() => {
                 Err(PgLinkError::TimedOut(limit))

@@ -86,3 +86,23 @@ fn explain_and_routing_tests_see_the_payload_that_the_daemon_routes() {
     insert(&stage, 1);
     expect(&stage, &mut stage.start(), [1]);
 }
+
+/// A check that waited for each answer would send at least one piece for each table.
+#[test]
+fn check_takes_no_round_trip_for_each_table() {
+    let tables = Vec::from_iter((0..100).map(|number| format!("t{number}")));
+    let sql: String =
+        tables.iter().map(|it| format!("create table {it} (id serial primary key);")).collect();
+    let mut stage = stage_with(&sql, "");
+    let proxy = crate::support::Proxy::start(&stage.pg.address());
+    proxy.delay(std::time::Duration::from_millis(15));
+    stage.connection = stage.pg.url().replace(&stage.pg.address(), &proxy.address().to_string());
+    for (kind, keys) in [("postgres_poll", ""), ("postgres_cdc", "snapshot = 'initial'")] {
+        stage.kind = kind;
+        stage.source = format!("tables = {tables:?}\n{BOUND}{keys}");
+        let before = proxy.pieces_sent();
+        let (code, said) = check(&stage);
+        let pieces = proxy.pieces_sent() - before;
+        assert!(code == 0 && (1..100).contains(&pieces), "{kind}: {pieces} pieces: {said}");
+    }
+}

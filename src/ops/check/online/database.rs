@@ -28,6 +28,11 @@ use crate::statefile::guarded::GuardedTable;
 
 /// The timeout of a query. All queries read only the catalog.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+/// The most queries about tables that are outstanding at once.
+const QUERIES_AT_ONCE: usize = 32;
+
+/// The server's result or error response.
+pub(super) type Answer = Result<Vec<Rows>, ServerError>;
 
 /// The result of querying a database.
 #[derive(Debug)]
@@ -164,15 +169,18 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     let settings =
         SessionSettings::new(answer(link, PgCommand::Query(SessionSettings::QUERY.into())).await?);
     let settings = settings.map_err(|error| error.to_string())?;
+    let describe = |table| PgCommand::Query(settings.simple(&catalog::query(plan, table)));
+    let descriptions = answers(link, plan.tables.iter().map(describe)).await?;
+    let checks = plan.tables.iter().zip(descriptions);
+    let checks = Vec::from_iter(checks.map(|(table, it)| TableCheck::new(plan, table, it)));
+    let trials = checks.iter().flatten().map(|it| PgCommand::Write(settings.extended(&it.trial())));
+    let mut trials = answers(link, trials).await?.into_iter();
     let mut findings = Vec::new();
     let mut tables = Vec::new();
-    for table in &plan.tables {
-        let query = settings.simple(&catalog::query(plan, table));
-        let description = answer(link, PgCommand::Query(query)).await?;
-        match TableCheck::new(plan, table, description) {
+    for (table, check) in plan.tables.iter().zip(checks) {
+        match check {
             Ok(check) => {
-                let query = settings.extended(&check.trial());
-                let trial = answer(link, PgCommand::Write(query)).await?.map(results);
+                let trial = trials.next().expect("each accepted table has a trial").map(results);
                 tables.extend(trial.iter().map(|rows| (table, check.columns(rows))));
                 findings.extend(check.findings(trial));
             }
@@ -189,12 +197,33 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     Ok(findings)
 }
 
-/// The server's result or error response. Fails if the server does not respond.
-pub(super) async fn answer(
+/// Runs a query. Fails if the server does not respond.
+pub(super) async fn answer(link: &mut PgLink, query: PgCommand) -> Result<Answer, String> {
+    link.send(query);
+    next_answer(link).await
+}
+
+/// Like [`answer`] for several queries, which share their round trips.
+pub(super) async fn answers(
     link: &mut PgLink,
-    query: PgCommand,
-) -> Result<Result<Vec<Rows>, ServerError>, String> {
-    match link.ask_within(query, ANSWER_LIMIT).await {
+    mut queries: impl Iterator<Item = PgCommand>,
+) -> Result<Vec<Answer>, String> {
+    let mut all = Vec::new();
+    let mut sent = 0;
+    loop {
+        for query in queries.by_ref().take(all.len() + QUERIES_AT_ONCE - sent) {
+            link.send(query);
+            sent += 1;
+        }
+        if all.len() == sent {
+            return Ok(all);
+        }
+        all.push(next_answer(link).await?);
+    }
+}
+
+async fn next_answer(link: &mut PgLink) -> Result<Answer, String> {
+    match link.answer_within(ANSWER_LIMIT).await {
         Ok(rows) => Ok(Ok(rows)),
         Err(PgLinkError::Server(error)) => Ok(Err(error)),
         Err(error) => Err(error.to_string()),
@@ -254,7 +283,7 @@ impl DatabaseSessions {
         }
     }
 
-    async fn ask(&mut self, ask: QueryRequest) -> Result<Result<Vec<Rows>, ServerError>, String> {
+    async fn ask(&mut self, ask: QueryRequest) -> Result<Answer, String> {
         let link = match (ask.on, &mut self.replication) {
             (Session::Query, _) => &mut self.query,
             (Session::Replication, Ok(link)) => link,

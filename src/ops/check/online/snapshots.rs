@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::database::Database;
+use super::database::{Answer, Database, answer, answers};
 use crate::config::{CaptureSettings, Decoder, RoutedPlan, TableName};
 use crate::ingest::pg_io::PgCommand;
 use crate::ingest::postgres::finding::{Finding, Level};
@@ -40,10 +40,12 @@ async fn judge_tables(
     let excluded = source.capture().map_or(&[][..], |it| &it.snapshot_exclude);
     let tables = tables(plan, link).await?.into_iter();
     let is_excluded = |it: &TableName| excluded.iter().any(|by| by.covers(&it.schema, &it.name));
-    for (table, publication) in tables.filter(|(table, _)| !is_excluded(table)) {
-        let filter = source.delivery.columns.filter(std::slice::from_ref(&table));
-        let answer = rows(link, catalog::describe_sql(&table, publication, version)).await?;
-        match catalog::layout_in_key_order(&table, &filter, &answer) {
+    let tables = Vec::from_iter(tables.filter(|(table, _)| !is_excluded(table)));
+    let queries = tables.iter().map(|(table, it)| catalog::describe_sql(table, *it, version));
+    let descriptions = answers(link, queries.map(PgCommand::Query)).await.map_err(unanswered)?;
+    for ((table, _), description) in tables.iter().zip(descriptions) {
+        let filter = source.delivery.columns.filter(std::slice::from_ref(table));
+        match catalog::layout_in_key_order(table, &filter, &rows_of(description)?) {
             Err(finding) if finding.code == "snapshot_standby" => return Err(finding),
             // Set-up reports a table that is missing.
             Err(finding) if finding.code != "snapshot_table" => findings.push(finding),
@@ -73,7 +75,10 @@ async fn tables<'p>(
 }
 
 async fn rows(link: &mut PgLink, sql: String) -> Result<Vec<Rows>, Finding> {
-    let answer = super::database::answer(link, PgCommand::Query(sql)).await.map_err(unanswered)?;
+    rows_of(answer(link, PgCommand::Query(sql)).await.map_err(unanswered)?)
+}
+
+fn rows_of(answer: Answer) -> Result<Vec<Rows>, Finding> {
     answer.map_err(|error| Finding::of_error("querying the tables of the snapshot", &error))
 }
 
