@@ -6,7 +6,6 @@ pub(crate) mod archive;
 mod candidates;
 mod walk;
 
-use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -18,6 +17,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use hashbrown::{HashMap, HashSet};
 
 use self::archive::{DecodedStream, MAGIC_BYTES};
 use self::candidates::{CandidateFile, Candidates};
@@ -210,7 +210,7 @@ impl FileReader {
         let (first, rest) = keep.split_at(share.min(keep.len()));
         // After a reload, the source learns only from this scan which files are deleted.
         let inherited =
-            rest.iter().filter(|it| self.listed.is_empty() && self.open.contains_key(it));
+            rest.iter().filter(|it| self.listed.is_empty() && self.open.contains_key(*it));
         self.kept = first.iter().chain(inherited).copied().collect();
         self.open.retain(|inode, _| self.kept.contains(inode));
         self.stream.take_if(|(inode, _)| !self.kept.contains(inode));

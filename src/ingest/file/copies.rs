@@ -32,7 +32,7 @@ pub(super) fn detect(
     let mut decided = Vec::new();
     for (&serial, entry) in entries.iter().filter(|(_, it)| it.stage == Stage::Followed) {
         let (originals, since) = match &entry.origin {
-            Origin::Unknown if entry.is_open() && entry.backlog() > 0 => {
+            Origin::Unknown if entry.is_readable() && entry.backlog() > 0 => {
                 let heads = heads.get_or_insert_with(|| Heads::new(entries, restored_below));
                 (heads.originals(serial, entry), now)
             }

@@ -157,6 +157,9 @@ pub(super) struct Entry {
     verified: (u64, u64),
     /// The error of the last read.
     pub error: Option<String>,
+    /// The last scan had no descriptor left for this plain file, so each read opens it. Waiting for
+    /// a descriptor would cost a scan of all files for every [`super::io::MAX_OPEN`] that are read.
+    pub is_read_by_path: bool,
     /// False from a failed read until the next scan.
     pub may_read: bool,
 }
@@ -200,6 +203,7 @@ impl Entry {
             original: None,
             verified: (record.written, record.modified),
             error: None,
+            is_read_by_path: false,
             may_read: true,
             record,
         }
@@ -252,6 +256,7 @@ impl Entry {
         self.place = place;
         self.is_listed = true;
         self.is_overdue = false;
+        self.is_read_by_path = false;
         self.missing_since = None;
         self.presence = if found.is_open { Presence::Open } else { Presence::Closed };
         is_renewed
@@ -396,9 +401,13 @@ impl Entry {
         self.path.parent().unwrap_or(&self.path)
     }
 
-    /// The file is open and its size is known.
-    pub fn is_open(&self) -> bool {
-        self.presence == Presence::Open && self.packing != Packing::Unmeasured
+    /// The worker can read the file, and its size is known.
+    pub fn is_readable(&self) -> bool {
+        match self.presence {
+            Presence::Open => self.packing != Packing::Unmeasured,
+            Presence::Closed => self.is_read_by_path,
+            Presence::Unreadable | Presence::Missing | Presence::Gone => false,
+        }
     }
 
     pub fn is_present(&self) -> bool {
@@ -431,7 +440,7 @@ impl Entry {
     /// The file has something to read, and nothing of the entry's own prevents that.
     pub fn is_ready(&self) -> bool {
         let is_sound = self.may_read && self.cursor.held.is_none();
-        self.is_open() && self.origin == Origin::Distinct && is_sound && self.has_unread()
+        self.is_readable() && self.origin == Origin::Distinct && is_sound && self.has_unread()
     }
 
     /// Bytes that are written and not acked. An archive of unknown size has at least one.

@@ -49,7 +49,7 @@ impl Position {
 pub(crate) enum FileRequest {
     /// Answered by [`FileEvent::Listed`].
     Scan(Scan),
-    /// Fills `buffer` with `len` bytes of an open file. Answered by [`FileEvent::Read`].
+    /// Fills `buffer` with `len` bytes of a listed file. Answered by [`FileEvent::Read`].
     Read { inode: Inode, offset: u64, len: usize, buffer: Vec<u8> },
 }
 

@@ -189,7 +189,8 @@ impl Files {
     /// Keeps the bytes if they continue the file, and otherwise has the file searched for.
     fn handle_read(&mut self, read: Read, result: Result<Data, String>) {
         let Some(entry) = self.registry.entries.get_mut(&read.serial) else { return };
-        entry.error = result.as_ref().err().cloned();
+        // A file that is not open may have been rotated since the scan. The next scan will tell.
+        entry.error = result.as_ref().err().filter(|_| !entry.is_read_by_path).cloned();
         entry.may_read = result.is_ok();
         let Ok(Data { bytes, head }) = result else { return };
         let is_whole = bytes.len() as u64 == read.from.tail_len() as u64 + read.len;

@@ -11,7 +11,7 @@
 //! A file is recognized by its inode, its creation time, its first 1 KiB and the 256 bytes before
 //! the position.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,7 @@ use super::io::{
 use super::lines::Cursor;
 use super::report::Changes;
 use super::round::Round;
+use super::schedule::ReadQueue;
 use super::{copies, rotation, schedule};
 use crate::config::FilePlan;
 use crate::time::{Millis, Now};
@@ -50,8 +51,7 @@ pub(super) struct Registry {
     pub saved_below: u64,
     /// The entries below this serial come from the checkpoint.
     restored_below: u64,
-    /// The entries that had something to read after the last scan, so that idle ones cost no time.
-    unread: VecDeque<u64>,
+    unread: ReadQueue,
     /// A new file has found no room in the checkpoint.
     is_full: bool,
     /// The new siblings of the last scan, with their modification times and when those changed.
@@ -68,7 +68,7 @@ impl Registry {
             history,
             saved_below: next_serial,
             restored_below: next_serial,
-            unread: VecDeque::new(),
+            unread: ReadQueue::default(),
             is_full: false,
             sighted: HashMap::new(),
         }
@@ -135,17 +135,13 @@ impl Registry {
             self.forget_oldest_siblings(nanoseconds(now));
         }
         self.retire(&mut round);
-        self.find_unread();
+        self.unread = ReadQueue::new(&self.entries);
         round.changes
     }
 
     /// The entry to read next, if the previous turn was that of `last`.
     pub fn choose(&mut self, last: Option<u64>) -> Option<u64> {
-        let entries = &self.entries;
-        let is_read = |serial: &mut u64| !entries.get(&*serial).is_some_and(Entry::has_unread);
-        while self.unread.pop_front_if(is_read).is_some() {}
-        let saved = self.unread.iter().take_while(|serial| **serial < self.saved_below);
-        schedule::choose(saved.filter_map(|serial| entries.get_key_value(serial)), last)
+        self.unread.choose(&self.entries, self.saved_below, last)
     }
 
     /// Moves each cursor back to the acked position.
@@ -155,12 +151,7 @@ impl Registry {
             *cursor = Cursor::at(record.acked);
             cursor.is_verified = is_verified;
         }
-        self.find_unread();
-    }
-
-    fn find_unread(&mut self) {
-        let unread = self.entries.iter().filter(|(_, entry)| entry.has_unread());
-        self.unread = unread.map(|(serial, _)| *serial).collect();
+        self.unread = ReadQueue::new(&self.entries);
     }
 
     pub fn followed(&self) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -210,8 +201,10 @@ impl Registry {
             match files.get(&inode) {
                 Some(found) if is_free && entry.is_continued_by(found) => {
                     round.claimed.insert(inode, serial);
+                    let was_followed = entry.stage == Stage::Followed;
                     review(entry, found, &self.plan);
                     round.changes.needs_save |= entry.update(found, round.now);
+                    entry.is_read_by_path = was_followed && !found.is_open && !found.is_archive();
                     // Its new place may have siblings that come before the new file.
                     round.changes.needs_scan |=
                         before == Presence::Missing && entry.path == found.path;

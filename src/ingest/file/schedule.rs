@@ -2,9 +2,11 @@
 //! descriptors, and which file is read next.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
 
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 
 use super::entry::{Entry, Presence, Stage};
 use super::io::Inode;
@@ -49,18 +51,47 @@ pub(super) fn open_order(entries: &BTreeMap<u64, Entry>) -> Vec<Inode> {
     all.into_iter().map(|it| it.1).collect()
 }
 
-/// The entry to read next. Files take turns, and the previous turn was that of `last`. Archives
-/// are read one after another, because the worker has one decoder.
-pub(super) fn choose<'a>(
-    entries: impl Iterator<Item = (&'a u64, &'a Entry)>,
-    last: Option<u64>,
-) -> Option<u64> {
-    let mut names = HashSet::new();
-    let mut has_archive = false;
-    let mut ready = entries
-        .filter(|(_, it)| it.has_unread() && names.insert(it.name.as_os_str()) && it.is_ready())
-        .filter(|(_, it)| !it.record.is_archive || !std::mem::replace(&mut has_archive, true))
-        .map(|(serial, _)| *serial);
-    let first = ready.next()?;
-    [first].into_iter().chain(ready).find(|serial| Some(*serial) > last).or(Some(first))
+/// The entries that had something to read after the last scan, so that idle ones cost no time.
+#[derive(Default)]
+pub(super) struct ReadQueue {
+    serials: BTreeSet<u64>,
+    /// The same by name, oldest first. That is the order in which the files of a log are read.
+    by_name: HashMap<Arc<Path>, Vec<u64>>,
+}
+
+impl ReadQueue {
+    pub fn new(entries: &BTreeMap<u64, Entry>) -> ReadQueue {
+        let mut queue = ReadQueue::default();
+        for (&serial, entry) in entries.iter().filter(|(_, entry)| entry.has_unread()) {
+            queue.serials.insert(serial);
+            queue.by_name.entry(entry.name.clone()).or_default().push(serial);
+        }
+        queue
+    }
+
+    /// The entry to read next, among those below the serial number `limit`. Files take turns, and
+    /// the previous turn was that of `last`. Archives are read one after another, because the
+    /// worker has one decoder.
+    pub fn choose(
+        &mut self,
+        entries: &BTreeMap<u64, Entry>,
+        limit: u64,
+        last: Option<u64>,
+    ) -> Option<u64> {
+        let has_unread = |serial: &u64| entries[serial].has_unread();
+        if let Some(last) = last.filter(|it| self.serials.contains(it) && !has_unread(it)) {
+            self.serials.remove(&last);
+        }
+        let is_ready = |serial: &u64| {
+            let entry = &entries[serial];
+            let log = &self.by_name[&entry.name];
+            entry.is_ready() && log.iter().copied().find(has_unread) == Some(*serial)
+        };
+        let ready =
+            |from: u64| self.serials.range(from.min(limit)..limit).copied().filter(is_ready);
+        let is_archive = |serial: &u64| entries[serial].record.is_archive;
+        let has_turn =
+            |serial: &u64| !is_archive(serial) || ready(0).find(is_archive) == Some(*serial);
+        ready(last.map_or(0, |last| last + 1)).chain(ready(0)).find(has_turn)
+    }
 }

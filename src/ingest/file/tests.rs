@@ -1,9 +1,11 @@
-//! The checkpoint of a file source. `tests/sim/file.rs` and `tests/e2e/file.rs` test its behaviour.
+//! The checkpoint of a file source, and the order of its reads. `tests/sim/file.rs` and
+//! `tests/e2e/file.rs` test its behaviour.
 
 use super::entry::{Entry, Stage};
 use super::io::{Found, Inode, MAX_PATH_BYTES, Packing};
 use super::*;
 use crate::statefile::routed::OpaqueCheckpoint;
+use crate::time::{Now, UnixMicros};
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v2.file");
 
@@ -34,8 +36,8 @@ fn plan() -> Arc<FilePlan> {
     })
 }
 
-fn entry(path: &str, name: &str, number: u64) -> Entry {
-    let found = Found {
+fn found(path: &str, number: u64) -> Found {
+    Found {
         inode: Inode { device: number, number },
         created: number,
         modified: 0,
@@ -48,8 +50,11 @@ fn entry(path: &str, name: &str, number: u64) -> Entry {
         is_deleted: false,
         is_open: true,
         end: Position::new(number, b"a\n"),
-    };
-    Entry::new(&found, Path::new(name).into(), Millis(0))
+    }
+}
+
+fn entry(path: &str, name: &str, number: u64) -> Entry {
+    Entry::new(&found(path, number), Path::new(name).into(), Millis(0))
 }
 
 fn encoded(files: &mut Files) -> OpaqueCheckpoint {
@@ -112,4 +117,30 @@ fn entries_that_have_outgrown_a_checkpoint_do_not_prevent_a_save() {
     assert!(saved.display.len() <= 1024, "{}", saved.display);
     let kept = open(2, &saved.bytes).unwrap().registry.entries;
     assert!(kept.len() > 1000 && kept.contains_key(&1199), "{}", kept.len());
+}
+
+#[test]
+fn two_scans_suffice_to_read_more_files_than_stay_open() {
+    let file = |number: u64| {
+        let found = found(&format!("/l/{number}"), number + 1);
+        let is_open = number < io::MAX_OPEN as u64;
+        let name = Some(found.path.clone());
+        let head = format!("line {number}\n").into();
+        Found { name, head, is_open, end: Position::default(), ..found }
+    };
+    let listing = Listing { files: (0..10_000).map(file).collect(), ..Listing::default() };
+    let mut registry = Files::new(plan(), None).unwrap().registry;
+    let now = Now { mono: Millis(0), wall: UnixMicros(0) };
+    assert!(registry.handle_listing(&listing, now, None).needs_scan);
+    assert!(!registry.handle_listing(&listing, now, None).needs_scan);
+    assert_eq!(registry.choose(None), None, "the entries are not saved");
+    registry.saved_below = registry.next_serial;
+    let mut read = Vec::new();
+    while let Some(serial) = registry.choose(read.last().copied()) {
+        let entry = registry.entries.get_mut(&serial).unwrap();
+        entry.cursor = Cursor::at(Position::new(entry.record.size, b"\n"));
+        entry.verify();
+        read.push(serial);
+    }
+    assert_eq!(read, Vec::from_iter(0..10_000));
 }

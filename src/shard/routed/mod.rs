@@ -25,6 +25,7 @@ mod tails;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::delivery::FeedDelivery;
 use self::health::RoutedHealth;
@@ -52,6 +53,9 @@ use crate::time::{Millis, Now};
 /// A source with a backlog asks to keep each batch open for some extra time. The interval between
 /// saves may then grow to this multiple of that time.
 const SAVE_INTERVAL_LINGER_FACTOR: u32 = 4;
+/// The interval between saves may also grow by 1 ms for this many bytes of the source's checkpoint.
+/// Each save writes all of it, so its cost for each second would otherwise grow with its size.
+const CHECKPOINT_BYTES_PER_MS: usize = 1024;
 
 /// A routed source as the control thread hands it to its shard.
 pub(crate) struct RoutedFeedSpec {
@@ -125,6 +129,8 @@ pub(crate) struct RoutedFeed {
     /// The total of acked bytes when the last save began. The bytes acked since then would be sent
     /// again if the daemon were killed.
     acked_bytes_at_last_save: u64,
+    /// See [`CHECKPOINT_BYTES_PER_MS`].
+    save_interval_for_size: Duration,
     /// Both clocks at the latest turn, which convert the time of an ack for the state file.
     last_turn_at: Now,
 }
@@ -161,6 +167,7 @@ impl RoutedFeed {
             last_turn_at: ctx.now,
             commit_policy: policy,
             acked_bytes_at_last_save: delivery.state.counters.bytes,
+            save_interval_for_size: Duration::ZERO,
             runner: SourceRunner::new(ctx.now, id, source, delivery, backoff),
         }
     }
@@ -339,7 +346,12 @@ impl RoutedFeed {
         let SourceRunner { delivery, source, .. } = &mut self.runner;
         let entry =
             || RoutedState { delivery: delivery.state.clone(), checkpoint: source.checkpoint() };
-        delivery.has_state_file_entry().then(entry)
+        let entry = delivery.has_state_file_entry().then(entry)?;
+        if let Checkpoint::Opaque(saved) = &entry.checkpoint {
+            let millis = saved.bytes.len() / CHECKPOINT_BYTES_PER_MS;
+            self.save_interval_for_size = Duration::from_millis(millis as u64);
+        }
+        Some(entry)
     }
 
     /// The state-file entry with the destination offsets of `exactly_once`. It is saved together
@@ -524,16 +536,17 @@ impl RoutedFeed {
         }
     }
 
-    /// Saves less often while the source works through a backlog. It does so only while the unsaved
-    /// and the pending bytes together stay below `max_in_flight_batches` full batches, which limits
-    /// how much is sent again if the daemon is killed.
+    /// Saves less often while the source works through a backlog, or if its checkpoint is large. It
+    /// does so only while the unsaved and the pending bytes together stay below
+    /// `max_in_flight_batches` full batches, which limits how much is sent again after a kill.
     fn adjust_save_interval(&self, ctx: &mut Ctx<'_>) {
         let FeedDelivery { plan, producer, state, .. } = &self.runner.delivery;
         let unsaved = state.counters.bytes.saturating_sub(self.acked_bytes_at_last_save);
         let may_wait = unsaved + (producer.pending_bytes() as u64) < plan.window_bytes()
             && self.runner.condition.status == Status::Running;
-        let lingers = if may_wait { SAVE_INTERVAL_LINGER_FACTOR } else { 0 };
-        ctx.commit_lane.set_interval(self.runner.extra_linger() * lingers);
+        let for_backlog = self.runner.extra_linger() * SAVE_INTERVAL_LINGER_FACTOR;
+        let interval = for_backlog.max(self.save_interval_for_size);
+        ctx.commit_lane.set_interval(if may_wait { interval } else { Duration::ZERO });
     }
 
     #[cold]

@@ -79,6 +79,9 @@ struct Scripted {
     commits: Vec<u64>,
     /// The requests that its worker has cancelled.
     cancelled: Vec<u64>,
+    /// The content of its checkpoint. If there is any, each event changes the checkpoint.
+    state: Vec<u8>,
+    saves: usize,
 }
 
 impl Scripted {
@@ -110,7 +113,8 @@ impl Source for Scripted {
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        CheckpointFormat { kind: "scripted", version: 1 }.encode(&0_u8, "0".into())
+        self.saves += 1;
+        CheckpointFormat { kind: "scripted", version: 1 }.encode(&self.state, "0".into())
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
@@ -126,6 +130,7 @@ impl Source for Scripted {
         if let SourceEvent::Spilled(Err(why)) = event {
             return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, why));
         }
+        cx.actions.extend((!self.state.is_empty()).then_some(Action::Save));
         match event {
             SourceEvent::Worker(WorkerEvent::Http(id, _)) => self.cancelled.push(id),
             _ => self.end_commit(cx),
@@ -166,8 +171,9 @@ impl Shard {
         let plan = config::Config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
         let id = FeedId(0);
         let plan = plan.routed[0].delivery.clone();
-        let (commits, cancelled) = Default::default();
-        let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
+        let (commits, cancelled, state, saves) = Default::default();
+        let source =
+            Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled, state, saves });
         let spec = RoutedFeedSpec {
             id,
             plan,
@@ -250,6 +256,22 @@ fn the_events_of_a_worker_wait_for_its_feed_and_keep_their_order() {
     shard.inputs.extend([event(0, 2), add, event(0, 3)]);
     shard.run_until(2);
     assert_eq!(shard.source().cancelled, [1, 2, 3]);
+}
+
+#[test]
+fn a_large_checkpoint_is_saved_less_often() {
+    let saves_in_ten_seconds = |bytes: usize| {
+        let mut shard = Shard::new(SourceMode::Polling { destructive: false }, false);
+        shard.source().state = vec![0; bytes];
+        for millis in (0..10_000).step_by(10) {
+            shard.now.mono = Millis(millis);
+            shard.inputs.push(Input::Worker(FeedId(0), WorkerEvent::Http(0, HttpEvent::Cancel)));
+            shard.run_until(0);
+        }
+        shard.source().saves
+    };
+    let saves = [10 << 10, 500 << 10].map(saves_in_ten_seconds);
+    assert!(saves[0] > 200 && (19..25).contains(&saves[1]), "{saves:?}");
 }
 
 #[test]

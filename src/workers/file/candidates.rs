@@ -2,13 +2,14 @@
 //! that may be a followed log under a new name after rotation.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use hashbrown::{HashMap, HashSet};
 
 use super::{is_absent, nanoseconds, unreadable, walk};
 use crate::config::FilePlan;
