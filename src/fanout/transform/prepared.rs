@@ -654,7 +654,8 @@ impl<M: SourceMessage> SourceMessage for TransformedMessage<'_, M> {
     }
 
     fn check_text(&self) -> Result<(), M::Error> {
-        self.source_message.check_text()
+        // The source has checked its text while it wrote the payload.
+        if self.payload.is_some() { Ok(()) } else { self.source_message.check_text() }
     }
 
     fn mark_held(&mut self) {

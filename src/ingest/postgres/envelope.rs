@@ -227,9 +227,9 @@ impl Envelope {
         Envelope { payload_writer: writer, iggy_connector_format: iggy, ..self }
     }
 
-    /// Makes text that is not UTF-8 an error, unless that risk `is_accepted`.
-    pub(crate) fn refusing_invalid_text(self, is_accepted: bool) -> Envelope {
-        Envelope { refuses_invalid_text: !is_accepted, ..self }
+    /// Sets whether text that is not UTF-8 is an error.
+    pub(crate) fn refusing_invalid_text(self, refuses_invalid_text: bool) -> Envelope {
+        Envelope { refuses_invalid_text, ..self }
     }
 
     pub(crate) fn with_debezium(self, debezium: DebeziumEventWriter) -> Envelope {

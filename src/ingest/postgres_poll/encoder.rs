@@ -104,7 +104,7 @@ impl PolledRowEncoder {
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
             })
-            .refusing_invalid_text(plan.accepted_risks.has(Risk::InvalidText))
+            .refusing_invalid_text(!plan.accepted_risks.has(Risk::InvalidText))
             .with_iggy_connector_format(
                 written.map(|(_, name)| IggyConnectorFormat::Polled(name.clone())),
             ),
@@ -144,16 +144,8 @@ impl PolledRowEncoder {
         let envelope = &mut self.envelope;
         let ids = self.ids;
         let is_ambiguous = self.is_ambiguous;
-        let message = PolledRowMessage {
-            row: &row,
-            envelope,
-            id,
-            key,
-            ids,
-            versioned,
-            is_ambiguous,
-            is_payload_written: false,
-        };
+        let message =
+            PolledRowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
         let appended = match &self.labels {
             None => write(batch, &self.route, message, unread, deferred),
             Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
@@ -325,7 +317,6 @@ struct PolledRowMessage<'r> {
     ids: PolledRowIds,
     versioned: &'r [u8],
     is_ambiguous: bool,
-    is_payload_written: bool,
 }
 
 impl SourceMessage for PolledRowMessage<'_> {
@@ -358,15 +349,10 @@ impl SourceMessage for PolledRowMessage<'_> {
         out: &mut Vec<u8>,
         stripped: &[usize],
     ) -> Result<(), LeftOut<Self::Error>> {
-        Rendered::into_batch_writer_result(self.envelope.render(out, self.row, stripped))?;
-        self.is_payload_written = true;
-        Ok(())
+        Rendered::into_batch_writer_result(self.envelope.render(out, self.row, stripped)).map(drop)
     }
 
     fn check_text(&self) -> Result<(), Self::Error> {
-        if self.is_payload_written {
-            return Ok(());
-        }
         self.envelope.check_text(self.row, false).map_err(Err)
     }
 
@@ -425,7 +411,6 @@ mod tests {
                 ids,
                 versioned,
                 is_ambiguous: false,
-                is_payload_written: false,
             }
             .position()
         });

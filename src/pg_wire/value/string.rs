@@ -6,13 +6,11 @@ use wide::i8x16;
 /// always valid JSON.
 #[inline]
 pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
-    out.reserve(text.len().saturating_add(2));
-    out.push(b'"');
-    match is_plain(text) {
-        true => out.extend_from_slice(text),
-        false => inside(out, text),
+    if !try_json_string(out, text) {
+        out.push(b'"');
+        inside(out, text);
+        out.push(b'"');
     }
-    out.push(b'"');
 }
 
 /// Like [`json_string`], but returns false and appends nothing if the text is not UTF-8.

@@ -37,7 +37,8 @@ impl IggyConnectorFormat {
 }
 
 impl Envelope {
-    /// Appends the payload. Returns the number of values with invalid text that is refused.
+    /// Appends the payload. If the source refuses text that is not UTF-8, this returns the number of
+    /// values that have such text, and the caller must discard the payload unless that is 0.
     pub(super) fn write_iggy_payload(
         &self,
         out: &mut Vec<u8>,
@@ -62,7 +63,8 @@ impl Envelope {
     }
 
     /// Appends a row as a JSON object. NULLs are left out of an old row, which also omits the
-    /// columns outside its key. Returns the number of values with invalid text that is refused.
+    /// columns outside its key. Returns the row's part of the count that
+    /// [`Envelope::write_iggy_payload`] returns.
     fn write_iggy_row_object(
         &self,
         out: &mut Vec<u8>,

@@ -575,11 +575,11 @@ fn rendering_refuses_invalid_text_unless_the_risk_is_accepted() {
         iggy(IggyConnectorFormat::Polled("orders".into())),
     ] {
         let mut out = b"before".to_vec();
-        let mut refusing = envelope.clone().refusing_invalid_text(false);
+        let mut refusing = envelope.clone().refusing_invalid_text(true);
         let refused = refusing.render(&mut out, &case.row(&relations), &[]);
         assert_eq!(refused, Err(EnvelopeError::InvalidText { column: "body".into() }));
         assert_eq!(out, b"before");
-        envelope.refusing_invalid_text(true).render(&mut out, &case.row(&relations), &[]).unwrap();
+        envelope.refusing_invalid_text(false).render(&mut out, &case.row(&relations), &[]).unwrap();
         assert!(String::from_utf8(out).unwrap().contains("\"M\u{fffd}ller\""));
     }
 }

@@ -104,7 +104,7 @@ impl RowRenderer {
     fn new(options: EnvelopeOptions) -> RowRenderer {
         let ids = RowIds::new(0, Timelines::only(0));
         RowRenderer {
-            envelope: Envelope::new(options).refusing_invalid_text(false),
+            envelope: Envelope::new(options).refusing_invalid_text(true),
             id_generator: ids,
             row_headers: None,
             malformed_value_count: 0,
@@ -169,8 +169,8 @@ impl RowEncoder {
         self.routes_deletes_by_old_row = plan.routes_deletes_by_old_row();
         self.truncates_every_partition = plan.changes.truncates_every_partition;
         self.schema_routes.use_rules(plan.rules.clone());
-        let is_accepted = plan.accepted_risks.has(Risk::InvalidText);
-        self.renderer.envelope = self.renderer.envelope.clone().refusing_invalid_text(is_accepted);
+        let refuses = !plan.accepted_risks.has(Risk::InvalidText);
+        self.renderer.envelope = self.renderer.envelope.clone().refusing_invalid_text(refuses);
     }
 
     /// Whether a message or its partition depends on which columns are the row's key.
@@ -798,9 +798,6 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
     }
 
     fn check_text(&self) -> Result<(), Self::Error> {
-        if self.is_payload_written {
-            return Ok(());
-        }
         self.renderer.envelope.check_text(self.row, false).map_err(Err)
     }
 
