@@ -1,13 +1,14 @@
 //! Edits a JSON payload for the transforms that add, update, delete, filter or unwrap fields.
 
 use std::io::Write as _;
+use std::mem;
 
 use twox_hash::XxHash3_128;
 
-use super::object::{JsonObject, JsonObjectBuffers, ValueChange};
+use super::object::{JsonObjectBuffers, ValueChange, close_object};
 use super::scan::{
-    JsonDepthLimit, JsonScanner, MAX_NESTED_ARRAYS, MAX_PAYLOAD_GROWTH_BYTES, ScanError,
-    is_json_in_string, json_type_of, json_type_of_payload,
+    JsonDepthLimit, JsonMember, JsonScanner, MAX_NESTED_ARRAYS, MAX_PAYLOAD_GROWTH_BYTES,
+    ScanError, is_json_in_string, json_type_of, json_type_of_payload,
 };
 use crate::batch::Uuid;
 use crate::config::rules::ValueKind;
@@ -17,8 +18,8 @@ use crate::config::{
 };
 use crate::time::UnixMicros;
 
-/// Applies one field transform to one payload. Its methods write to `out` only if they replace a
-/// value. Their parameter `arrays` is the number of arrays that enclose the value.
+/// Applies one field transform to one payload. Its methods leave bytes in `out` only if they replace
+/// a value. Their parameter `arrays` is the number of arrays that enclose the value.
 pub(super) struct FieldEditor<'s> {
     pub scanner: &'s mut JsonScanner,
     /// Spare buffers. Each nested object takes one while it is edited.
@@ -134,57 +135,156 @@ impl FieldEditor<'_> {
         out: &mut Vec<u8>,
     ) -> Result<ValueChange, ScanError> {
         let mut buffers = self.spare_object_buffers.pop().unwrap_or_default();
-        let change = JsonObject::parse(json, self.scanner, &mut buffers).and_then(|object| {
-            let Some(mut object) = object else { return Ok(ValueChange::Keep) };
-            self.edit_members(edit, &mut object, arrays)?;
-            if !object.is_edited() {
-                return Ok(ValueChange::Keep);
-            }
-            object.write(out);
-            Ok(ValueChange::Replace)
-        });
+        let start = out.len();
+        // Growing in steps would leave several large buffers in memory.
+        out.reserve(json.len());
+        out.push(b'{');
+        let change = self.write_members(edit, json, arrays, &mut buffers, out);
+        match change {
+            Ok(ValueChange::Replace) => close_object(out),
+            _ => out.truncate(start),
+        }
         self.spare_object_buffers.push(buffers);
         change
     }
 
-    fn edit_members(
+    /// Appends the edited members of the object `json` and the added ones, each with a comma.
+    fn write_members(
         &mut self,
         edit: &ObjectEdit,
-        object: &mut JsonObject<'_>,
+        json: &[u8],
         arrays: usize,
-    ) -> Result<(), ScanError> {
-        let filter = edit.filter.as_ref();
-        if filter
-            .is_some_and(|filter| filter.patterns.iter().any(|pattern| pattern.value.is_some()))
-        {
+        buffers: &mut JsonObjectBuffers,
+        out: &mut Vec<u8>,
+    ) -> Result<ValueChange, ScanError> {
+        buffers.is_superseded.clear();
+        if edit.filter.iter().flat_map(|filter| &filter.patterns).any(|it| it.value.is_some()) {
             // Only the last of several fields with one name is tested. Removing it must not uncover
             // an earlier one.
-            object.remove_duplicate_members();
+            buffers.find_superseded_members(json)?;
         }
-        object.rewrite_members(|name, value, out| {
-            if edit.deleted.iter().any(|deleted| deleted == name) {
-                return Ok(ValueChange::Remove);
+        let JsonObjectBuffers { scanner, is_present, is_superseded, .. } = buffers;
+        is_present.clear();
+        is_present.resize(addable_keys(edit).count(), false);
+        let mut is_superseded = is_superseded.iter();
+        let mut whole = Ok(ValueChange::Keep);
+        scanner.for_each_object_member(json, |member| {
+            if whole.is_err() {
+                return;
             }
-            if filter.is_some_and(|filter| filter_keeps_member(filter, name, value, self.scanner)) {
-                return Ok(ValueChange::Keep);
-            }
-            match edit.nested.iter().find(|nested| nested.key == name) {
-                Some(nested) => self.edit_nested_value(&nested.edit, value, arrays, out),
-                None => Ok(change_of_unnamed_field(edit)),
+            let start = out.len();
+            let change = match is_superseded.next() {
+                Some(true) => Ok(ValueChange::Remove),
+                _ => self.write_member(edit, member, arrays, is_present, out),
+            };
+            end_member(change == Ok(ValueChange::Remove), start, out);
+            if change != Ok(ValueChange::Keep) {
+                whole = change.and(Ok(ValueChange::Replace));
             }
         })?;
-        for nested in edit.nested.iter().filter(|nested| nested.edit.assigns()) {
-            let mut parent = Vec::new();
-            if !object.has_member(&nested.key)
-                && self.edit_object(&nested.edit, b"{}", arrays, &mut parent)?
-                    == ValueChange::Replace
+        let mut whole = whole?;
+        for (name, json_key) in addable_keys(edit) {
+            if mark_present(edit, name, is_present) == Some(true) {
+                continue;
+            }
+            let start = out.len();
+            out.extend_from_slice(json_key.as_bytes());
+            let value_start = out.len();
+            if let Some(nested) = edit.nested.iter().find(|it| it.key == *name && it.edit.assigns())
             {
-                object.set_member(&nested.key, &nested.json_key, |out| out.append(&mut parent));
+                self.edit_object(&nested.edit, b"{}", arrays, out)?;
+            }
+            self.assign(edit, name, value_start, out);
+            let is_added = out.len() > value_start;
+            end_member(!is_added, start, out);
+            if is_added {
+                whole = ValueChange::Replace;
             }
         }
-        apply_assignments(object, &edit.assignments, self.message_id_and_origin_us);
-        Ok(())
+        Ok(whole)
     }
+
+    /// Appends a member's key and its edited value. The caller takes a removed member out again.
+    fn write_member(
+        &mut self,
+        edit: &ObjectEdit,
+        JsonMember { name, raw_key, value }: JsonMember<'_>,
+        arrays: usize,
+        is_present: &mut [bool],
+        out: &mut Vec<u8>,
+    ) -> Result<ValueChange, ScanError> {
+        if edit.deleted.iter().any(|deleted| deleted == name) {
+            return Ok(ValueChange::Remove);
+        }
+        out.extend_from_slice(raw_key);
+        let value_start = out.len();
+        let filter = edit.filter.as_ref();
+        let is_kept = filter.is_some_and(|it| filter_keeps_member(it, name, value, self.scanner));
+        let change = match edit.nested.iter().find(|nested| nested.key == name) {
+            _ if is_kept => ValueChange::Keep,
+            Some(nested) => self.edit_nested_value(&nested.edit, value, arrays, out)?,
+            None => change_of_unnamed_field(edit),
+        };
+        match change {
+            ValueChange::Remove => return Ok(change),
+            ValueChange::Keep => out.extend_from_slice(value),
+            ValueChange::Replace => {}
+        }
+        Ok(match mark_present(edit, name, is_present) {
+            // A copy of the value in each member of that name could exceed the frame limit.
+            Some(is_repeat) if self.assign(edit, name, value_start, out) => {
+                if is_repeat {
+                    ValueChange::Remove
+                } else {
+                    ValueChange::Replace
+                }
+            }
+            _ => change,
+        })
+    }
+
+    /// Carries out the assignments to `name` in order. `out` has the field's value from
+    /// `value_start` on, or nothing there if the field is absent. Returns whether one applied.
+    fn assign(&self, edit: &ObjectEdit, name: &str, value_start: usize, out: &mut Vec<u8>) -> bool {
+        let (id, origin_us) = self.message_id_and_origin_us;
+        let mut is_assigned = false;
+        for Assignment { value, condition, .. } in
+            edit.assignments.iter().filter(|it| it.key == name)
+        {
+            let applies = match condition {
+                FieldCondition::Always => true,
+                FieldCondition::KeyExists => out.len() > value_start,
+                FieldCondition::KeyNotExists => out.len() == value_start,
+            };
+            if applies {
+                is_assigned = true;
+                out.truncate(value_start);
+                match value {
+                    FieldValue::Static(json) => out.extend_from_slice(json.as_bytes()),
+                    FieldValue::Computed(it) => write_computed_value(out, *it, name, id, origin_us),
+                }
+            }
+        }
+        is_assigned
+    }
+}
+
+/// The name of each member that the edit may add, and its key as JSON with the colon.
+fn addable_keys(edit: &ObjectEdit) -> impl Iterator<Item = (&String, &String)> {
+    let parents = edit.nested.iter().map(|it| (&it.key, &it.json_key));
+    parents.chain(edit.assignments.iter().map(|it| (&it.key, &it.json_key)))
+}
+
+/// Notes that the output has a member `name`, and returns whether it had one before. Returns `None`
+/// if that is not among the [`addable_keys`].
+fn mark_present(edit: &ObjectEdit, name: &str, is_present: &mut [bool]) -> Option<bool> {
+    let index = addable_keys(edit).position(|(key, _)| key == name)?;
+    Some(mem::replace(&mut is_present[index], true))
+}
+
+/// Removes the member that `out` has from `start` on, or else appends its comma.
+fn end_member(is_removed: bool, start: usize, out: &mut Vec<u8>) {
+    if is_removed { out.truncate(start) } else { out.push(b',') }
 }
 
 /// What happens to a field that the edit does not name: a filter removes it, and other edits keep
@@ -203,26 +303,6 @@ pub(super) fn may_remove_column(edit: &ObjectEdit, column: &str) -> bool {
     match edit.filter {
         Some(_) => !levels().filter_map(|level| level.filter.as_ref()).any(keeps_column),
         None => levels().any(|level| level.deleted.iter().any(|name| name == column)),
-    }
-}
-
-/// Carries out the assignments in order, for the message with this id and origin time.
-fn apply_assignments(object: &mut JsonObject<'_>, fields: &[Assignment], identity: (u128, u64)) {
-    let (id, origin_us) = identity;
-    for Assignment { key, json_key, value, condition } in fields {
-        let applies = match condition {
-            FieldCondition::Always => true,
-            FieldCondition::KeyExists => object.has_member(key),
-            FieldCondition::KeyNotExists => !object.has_member(key),
-        };
-        if applies {
-            object.set_member(key, json_key, |out| match value {
-                FieldValue::Static(json) => out.extend_from_slice(json.as_bytes()),
-                FieldValue::Computed(computed) => {
-                    write_computed_value(out, *computed, key, id, origin_us)
-                }
-            });
-        }
     }
 }
 

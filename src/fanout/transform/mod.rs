@@ -24,7 +24,7 @@ use self::choose::RuleStep;
 pub(super) use self::encode::encode_payload;
 use self::fields::FieldEditor;
 pub(crate) use self::growth::MAX_INPUT_GROWTH_BYTES;
-use self::object::{JsonObject, JsonObjectBuffers, ValueChange};
+use self::object::{JsonObjectBuffers, ValueChange, close_object};
 pub(crate) use self::prepared::TransformedMessage;
 use self::scan::JsonDepthLimit;
 pub(super) use self::scan::JsonScanner;
@@ -423,15 +423,16 @@ fn is_unwrap(transform: &Transform) -> bool {
 /// Rewrites the JSON object `json` compactly, and leaves out each member for whose name `is_named`
 /// returns true.
 fn json_without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
-    let (mut scanner, mut buffers, mut out) = Default::default();
-    let Ok(Some(mut object)) = JsonObject::parse(json.as_bytes(), &mut scanner, &mut buffers)
-    else {
-        return json.to_owned();
-    };
-    let _ = object.rewrite_members(|name, _, _| {
-        Ok(if is_named(name) { ValueChange::Remove } else { ValueChange::Keep })
+    let mut out = vec![b'{'];
+    let scanned = JsonScanner::default().for_each_object_member(json.as_bytes(), |member| {
+        if !is_named(member.name) {
+            out.extend([member.raw_key, member.value, b","].concat());
+        }
     });
-    object.write(&mut out);
+    if scanned.is_err() {
+        return json.to_owned();
+    }
+    close_object(&mut out);
     String::from_utf8_lossy(&out).into_owned()
 }
 

@@ -78,20 +78,22 @@ pub(super) enum JsonDepthLimit {
     Unlimited,
 }
 
-/// The byte ranges of one member of a JSON object.
-#[derive(Debug)]
-pub(super) struct JsonMember {
-    /// The range of the unescaped name in the caller's buffer of names.
-    pub unescaped_name_range: Range<usize>,
-    /// The range of the key as it is written in the JSON text, including its colon.
-    pub raw_key_range: Range<usize>,
-    pub value_range: Range<usize>,
+/// One member of a JSON object.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JsonMember<'a> {
+    /// The text that the key's escapes stand for.
+    pub name: &'a str,
+    /// The key as it is written in the JSON text, including its colon.
+    pub raw_key: &'a [u8],
+    pub value: &'a [u8],
 }
 
 /// A JSON scanner that keeps its buffer for unescaped strings between payloads.
 #[derive(Debug, Default)]
 pub(in crate::fanout) struct JsonScanner {
     unescape_buffer: Vec<u8>,
+    /// The name of the current member, which the parser overwrites when it skips the value.
+    member_name: String,
 }
 
 impl JsonScanner {
@@ -162,36 +164,29 @@ impl JsonScanner {
         })
     }
 
-    /// Passes each member of an object to `found`, and appends its unescaped name to `names`.
-    /// Returns whether `json` is an object.
+    /// Calls `found` with each member of the object `json`.
     pub(super) fn for_each_object_member(
         &mut self,
         json: &[u8],
-        names: &mut String,
-        mut found: impl FnMut(JsonMember),
-    ) -> Result<bool, ScanError> {
-        self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
-            if cursor.jiter.peek()? != Peek::Object {
-                return cursor.skip_value().map(|_| false);
-            }
+        mut found: impl FnMut(JsonMember<'_>),
+    ) -> Result<(), ScanError> {
+        let mut name = take(&mut self.member_name);
+        let result = self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
             let mut end = cursor.byte_offset();
-            let mut next = cursor.jiter.known_object()?;
+            let mut next = cursor.jiter.next_object()?;
             while let Some(key) = next {
-                let name = names.len()..names.len() + key.len();
-                names.push_str(key);
+                key.clone_into(&mut name);
                 let value = cursor.skip_value()?;
                 let separator = json[end..].iter().take_while(|byte| **byte != b'"').count();
-                let key = end + separator..value.start;
+                let raw_key = &json[end + separator..value.start];
                 end = value.end;
-                found(JsonMember {
-                    unescaped_name_range: name,
-                    raw_key_range: key,
-                    value_range: value,
-                });
+                found(JsonMember { name: &name, raw_key, value: &json[value] });
                 next = cursor.jiter.next_key()?;
             }
-            Ok(true)
-        })
+            Ok(())
+        });
+        self.member_name = name;
+        result
     }
 
     /// Calls `read` with the unescaped text of `value`, if that is a JSON string of Unicode text.
@@ -206,9 +201,9 @@ impl JsonScanner {
         .ok()
     }
 
-    /// The capacity of the buffer for unescaped strings, in bytes.
+    /// The capacity of the buffers for unescaped strings, in bytes.
     pub fn capacity(&self) -> usize {
-        self.unescape_buffer.capacity()
+        self.unescape_buffer.capacity() + self.member_name.capacity()
     }
 
     fn scan_with_cursor<'j, T>(

@@ -525,3 +525,24 @@ fn the_elements_of_another_array_have_other_positions() {
     let (x, y) = (positions("x"), positions("y"));
     assert!(x.0 != x.1 && x.0 != y.0 && x.1 == y.1);
 }
+
+#[test]
+fn the_buffers_of_an_edit_do_not_grow_with_the_members_of_an_object() {
+    let members: String = (0..100_000).map(|number| format!("\"k{number}\": 1, ")).collect();
+    let json = format!("{{{members}\"k1\": 2}}");
+    let edit = crate::config::ObjectEdit { deleted: vec!["k1".into()], ..Default::default() };
+    let mut buffers = Vec::new();
+    let mut editor = FieldEditor {
+        scanner: &mut JsonScanner::default(),
+        spare_object_buffers: &mut buffers,
+        message_id_and_origin_us: (1, TIME),
+        original_payload_len: json.len(),
+        hides: true,
+    };
+    let mut out = Vec::new();
+    let change = editor.edit_payload(&Edit::Object(edit), json.as_bytes(), &mut out);
+    assert_eq!(change, Ok(ValueChange::Replace));
+    let edited: serde_json::Map<String, Value> = serde_json::from_slice(&out).unwrap();
+    assert!(edited.len() == 99_999 && !edited.contains_key("k1"));
+    assert!(out.capacity() <= json.len() && buffers[0].capacity() < 1024);
+}
