@@ -18,6 +18,10 @@ use super::sources::DeclaredSources;
 use super::{Config, MirrorPlan, TopicPlan};
 use crate::batch::Direction;
 use crate::statefile::names::DIRECTION;
+use crate::text_file;
+
+/// Several times the size of a configuration, whose renamed topics the file repeats.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Gives the direction of a source from `state_dir` and its key. `None` leaves it as written.
 pub(crate) type Directions<'a> = &'a dyn Fn(&Path, &str) -> Result<Option<Direction>, String>;
@@ -37,8 +41,9 @@ pub(crate) fn read(file: &Path) -> Result<Option<Direction>, String> {
     if !metadata.is_file() {
         return Err(unreadable("it is not a regular file".into()));
     }
-    let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
-    serde_json::from_slice(&bytes).map(Some).map_err(|error| unreadable(error.to_string()))
+    let text = text_file::read(file, MAX_FILE_BYTES);
+    let text = text.map_err(|error| format!("{} {error}", file.display()))?;
+    serde_json::from_str(text.expose()).map(Some).map_err(|error| unreadable(error.to_string()))
 }
 
 /// The direction in which this plan copies.

@@ -5,9 +5,9 @@
 //! not bring the old position back. The runtime's file is only read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, RoutedPlan};
@@ -119,16 +119,9 @@ fn mirror_starts(plan: &MirrorPlan, offsets: BTreeMap<u32, u64>) -> (ImportedSta
 
 /// The bytes of the file, and none if it is absent.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    // The type is checked first, because opening a FIFO blocks.
-    match fs::metadata(path) {
+    match state_dir::read_at_most(path, MAX_FILE_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-        Ok(meta) if !meta.is_file() => Err(io::Error::other("it is not a regular file")),
-        Ok(meta) if meta.len() > MAX_FILE_BYTES => Err(io::Error::other(format!(
-            "it has {} bytes, expected at most {MAX_FILE_BYTES}",
-            meta.len()
-        ))),
-        Ok(_) => fs::read(path),
+        read => read,
     }
 }
 

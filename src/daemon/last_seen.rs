@@ -9,10 +9,10 @@
 #![allow(clippy::disallowed_methods, reason = "runs on a thread of its own, or in a command")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -55,8 +55,9 @@ pub(crate) struct LastSeen {
 impl LastSeen {
     /// Empty unless the file is about the cluster `from`.
     fn read(dir: &Path, source: &str, from: &str) -> LastSeen {
-        let file = Some(SEEN.path(dir, source)).filter(|file| file.is_file());
-        let seen = file.and_then(|it| serde_json::from_slice::<LastSeen>(&fs::read(it).ok()?).ok());
+        let image =
+            state_dir::read_at_most(&SEEN.path(dir, source), state_dir::MAX_JSON_FILE_BYTES);
+        let seen = image.ok().and_then(|it| serde_json::from_slice::<LastSeen>(&it).ok());
         let empty = || LastSeen { from: from.to_owned(), ..LastSeen::default() };
         seen.filter(|it| it.from == from).unwrap_or_else(empty)
     }
@@ -261,7 +262,10 @@ mod tests {
     fn the_golden_file_completes_the_status_of_its_own_direction() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
         let seen = LastSeen::read(&dir, "v1", "east");
-        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(SEEN.path(&dir, "v1")).unwrap());
+        assert_eq!(
+            serde_json::to_vec(&seen).unwrap(),
+            std::fs::read(SEEN.path(&dir, "v1")).unwrap()
+        );
         assert!(LastSeen::read(&dir, "v1", "west").ends.is_empty());
 
         let name = TopicName::new("s", "t");
@@ -280,7 +284,10 @@ mod tests {
     fn the_golden_file_keeps_what_was_left_out() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
         let seen = LastSeen::read(&dir, "v2", "east");
-        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(SEEN.path(&dir, "v2")).unwrap());
+        assert_eq!(
+            serde_json::to_vec(&seen).unwrap(),
+            std::fs::read(SEEN.path(&dir, "v2")).unwrap()
+        );
         let lines: Vec<_> = seen.left_out.iter().map(LeftOut::text).collect();
         assert_eq!(lines, ["too_many_topics: a", "s/u: topic_refused: b"]);
     }

@@ -54,6 +54,8 @@ use crate::statefile::store::{Errno, Op, Save, SaveError};
 /// The size limit of a state file. Ten thousand feeds with all their gap records fill a tenth of
 /// it.
 const MAX_STATE_FILE_BYTES: u64 = 1 << 30;
+/// The same for a JSON file whose size grows with the topics or dead letters of a source.
+pub(crate) const MAX_JSON_FILE_BYTES: u64 = 256 << 20;
 
 /// A state directory and whether it supports `O_DIRECT`. There is one per daemon, so that the
 /// fallback to buffered writes is logged only once.
@@ -177,7 +179,7 @@ pub(crate) fn read_state_files_of(
     listed.sort();
     let mut files = StateFiles::default();
     for (source, shard, path) in listed {
-        let bytes = read_bytes(&path);
+        let bytes = read_at_most(&path, MAX_STATE_FILE_BYTES);
         // A running daemon may have removed this control file since the directory was listed.
         if shard.is_none() && bytes.is_err() && fs::symlink_metadata(&path).is_err() {
             continue;
@@ -219,14 +221,15 @@ pub(crate) fn has_lost_its_reader(output: BorrowedFd<'_>) -> bool {
         && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
-fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+/// Reads a regular file of at most `limit` bytes, and refuses any other. Blocks.
+pub(crate) fn read_at_most(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     // Check the type first, because opening a FIFO blocks until it has a writer.
     let meta = fs::metadata(path)?;
     if !meta.is_file() {
-        return Err(io::Error::other("not a regular file"));
+        return Err(io::Error::other("it is not a regular file"));
     }
-    if meta.len() > MAX_STATE_FILE_BYTES {
-        let why = format!("{} bytes long, at most {MAX_STATE_FILE_BYTES} are read", meta.len());
+    if meta.len() > limit {
+        let why = format!("it has {} bytes, expected at most {limit}", meta.len());
         return Err(io::Error::other(why));
     }
     fs::read(path)

@@ -18,7 +18,7 @@ use super::runs::{NO_OFFSETS, OffsetRuns};
 use crate::batch::TopicName;
 use crate::iggy_client::admin::{AdminError, PartitionClient};
 use crate::iggy_wire::{MessageView, Record};
-use crate::state_dir;
+use crate::state_dir::{self, MAX_JSON_FILE_BYTES};
 use crate::statefile::names;
 
 const VERSION: u32 = 1;
@@ -144,7 +144,7 @@ impl ProgressFile {
 
     pub fn read(&self) -> Result<Progress, String> {
         let path = &self.path;
-        let parsed = match fs::read(path) {
+        let parsed = match state_dir::read_at_most(path, MAX_JSON_FILE_BYTES) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Progress::default()),
             Err(why) => return Err(format!("{path:?} cannot be read: {why}")),
             Ok(bytes) => Progress::parse(&bytes),
@@ -157,7 +157,13 @@ impl ProgressFile {
     pub fn save(&self, progress: &mut Progress) -> Result<(), String> {
         progress.version = VERSION;
         let path = &self.path;
-        let write = || state_dir::replace(path, &serde_json::to_vec(progress)?);
+        let write = || match serde_json::to_vec(progress)? {
+            // No later command could read it.
+            image if image.len() as u64 > MAX_JSON_FILE_BYTES => {
+                Err(io::ErrorKind::FileTooLarge.into())
+            }
+            image => state_dir::replace(path, &image),
+        };
         write().map_err(|why| format!("{path:?} cannot be saved: {why}"))
     }
 }
@@ -265,6 +271,15 @@ pub(crate) fn fuzz(data: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_above_the_limit_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = ProgressFile::new(dir.path(), "hooks");
+        File::create(&file.path).unwrap().set_len(MAX_JSON_FILE_BYTES + 1).unwrap();
+        let why = file.read().unwrap_err();
+        assert!(why.contains("has 268435457 bytes, expected at most 268435456"), "{why}");
+    }
 
     #[test]
     fn the_first_format_opens_and_its_runs_join() {

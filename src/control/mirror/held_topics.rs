@@ -4,8 +4,8 @@
 //! Only commands write the file. The daemon reads it when it starts the source, and at every
 //! `pause` and `resume`. A shared source has the list in its header instead.
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use crate::batch::{SourceKey, TopicName};
 use crate::state_dir;
@@ -18,7 +18,7 @@ use crate::time::Now;
 /// An error names the file. The caller must not take it for an empty list.
 pub(crate) fn read(dir: &Path, source: &str) -> Result<HeldTopics, String> {
     let file = names::TOPICS.path(dir, source);
-    let held = match fs::read(&file) {
+    let held = match state_dir::read_at_most(&file, state_dir::MAX_JSON_FILE_BYTES) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HeldTopics::default()),
         Err(error) => Err(error.to_string()),

@@ -42,7 +42,8 @@ pub(crate) struct ComparedEnds(BTreeMap<(TopicName, u32), ComparedEnd>);
 
 impl ComparedEnds {
     pub fn read(file: &Path) -> ComparedEnds {
-        ComparedEnds::decode(&std::fs::read(file).unwrap_or_default())
+        let image = state_dir::read_at_most(file, state_dir::MAX_JSON_FILE_BYTES);
+        ComparedEnds::decode(&image.unwrap_or_default())
     }
 
     fn decode(image: &[u8]) -> ComparedEnds {
