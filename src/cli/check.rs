@@ -1,5 +1,6 @@
 //! `tidegate check`: the arguments and the output. [`crate::ops::check`] does the work.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use super::Exit;
 use super::report;
 use crate::config::iggy_connectors::unmarked;
-use crate::config::{Config, ConfigErrors};
+use crate::config::{Config, ConfigErrors, MAX_PRINTED_FINDINGS};
 use crate::ops::check::{CheckResult, check, check_file};
 use crate::ops::finding::{Class, Finding, exit_of};
 
@@ -71,7 +72,8 @@ fn print_result(args: &CheckArgs, result: CheckResult) -> Exit {
     } else {
         // Scripts compare the standard output of a check without findings.
         sizing.iter().for_each(|sizing| report::complain(&sizing.to_string()));
-        for same_cause in findings.chunk_by(have_one_cause) {
+        let printed = first_of_each_class(&findings);
+        for same_cause in printed.chunk_by(have_one_cause) {
             let Some((last, others)) = same_cause.split_last() else { continue };
             for finding in others {
                 let (expected, advice) = Default::default();
@@ -82,9 +84,24 @@ fn print_result(args: &CheckArgs, result: CheckResult) -> Exit {
                 report::out("  The topics before this one need the same steps; --json lists them.");
             }
         }
+        if printed.len() < findings.len() {
+            let more = findings.len() - printed.len();
+            report::out(&format!("and {more} more, which --json lists"));
+        }
         report::out(&format!("{}: {}", file_of(args).display(), verdict(&findings)));
     }
     exit
+}
+
+/// Each class has its own limit, so that many warnings cannot hide an error.
+fn first_of_each_class(findings: &[Finding]) -> Vec<Finding> {
+    let mut counts = BTreeMap::new();
+    let has_room = |finding: &&Finding| {
+        let count = counts.entry(finding.class).or_insert(0);
+        *count += 1;
+        *count <= MAX_PRINTED_FINDINGS
+    };
+    findings.iter().filter(has_room).cloned().collect()
 }
 
 /// Whether the remedies of two findings need to be printed only once. Topics of one source

@@ -65,6 +65,7 @@ pub(super) fn check(
         delivery.routing.admission.mirrored = mirrored.map(|(_, topic)| (*topic).clone()).collect();
         // A mapping that is fetched later must not name them either.
         delivery.routing.admission.mirrored.extend(reads);
+        delivery.routing.admission.mirrored.sort();
         if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
             Arc::make_mut(capture).routing = delivery.routing.clone();
         }

@@ -3,6 +3,9 @@
 use std::collections::HashSet;
 use std::fmt;
 
+/// The most findings of one class that are printed as text. JSON has all of them.
+pub(crate) const MAX_PRINTED_FINDINGS: usize = 100;
+
 /// A position in the file. Lines and columns start at 1, and columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
@@ -93,13 +96,16 @@ impl ConfigErrors {
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, finding) in self.findings.iter().enumerate() {
+        for (index, finding) in self.findings.iter().take(MAX_PRINTED_FINDINGS).enumerate() {
             if index > 0 {
                 f.write_str("\n")?;
             }
             write!(f, "{finding}")?;
         }
-        Ok(())
+        match self.findings.len().saturating_sub(MAX_PRINTED_FINDINGS) {
+            0 => Ok(()),
+            more => write!(f, "\nand {more} more errors, which `tidegate check --json` lists"),
+        }
     }
 }
 

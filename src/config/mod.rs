@@ -121,6 +121,7 @@ pub use capture_plan::*;
 pub use clusters::{Settle, same_address};
 pub(crate) use clusters::{address_problem, with_default_port};
 pub use daemon::check_log_level;
+pub(crate) use error::MAX_PRINTED_FINDINGS;
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use load::SystemSecrets;
 pub use plan::*;

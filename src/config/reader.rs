@@ -31,6 +31,8 @@ use crate::secret::Secret;
 /// The file being read, and its findings so far.
 pub(crate) struct Document<'d> {
     text: &'d str,
+    /// The byte offset at which each line but the first begins.
+    line_starts: Vec<usize>,
     file: &'d str,
     secrets: &'d dyn Secrets,
     credentials: bool,
@@ -89,6 +91,7 @@ impl<'d> Document<'d> {
         let directions = None;
         Document {
             text,
+            line_starts: text.match_indices('\n').map(|(at, _)| at + 1).collect(),
             file,
             secrets,
             credentials,
@@ -151,7 +154,9 @@ impl<'d> Document<'d> {
 
     fn finding(&self, at: usize, key: String, said: FindingText) -> ConfigError {
         let FindingText { seen, expected, advice } = said;
-        let at = Some(Position::of(self.text, at));
+        let line = self.line_of(at);
+        let start = self.line_starts[..line - 1].last().copied().unwrap_or(0);
+        let at = Some(Position { line, ..Position::of(&self.text[start..], at - start) });
         ConfigError { file: self.file.to_owned(), at, key, seen, expected, advice }
     }
 
@@ -163,7 +168,7 @@ impl<'d> Document<'d> {
     }
 
     pub fn line_of(&self, at: usize) -> usize {
-        Position::of(self.text, at).line
+        self.line_starts.partition_point(|start| *start <= at) + 1
     }
 
     pub fn has_findings(&self) -> bool {

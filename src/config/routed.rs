@@ -263,7 +263,8 @@ impl DeliveryPlan {
     pub fn literals(&self) -> Vec<TopicName> {
         let mut literals = self.routing.literals();
         let admission = &self.routing.admission;
-        let is_new = |to: &&TopicName| !literals.contains(to);
+        let known = BTreeSet::from_iter(literals.clone());
+        let is_new = |to: &&TopicName| !known.contains(*to);
         let of_rules = Vec::from_iter(self.rules.written_literals());
         let named = self.targets().chain(&self.copies).chain(&of_rules);
         let named = named.chain(self.by_prefix.iter().map(|(_, to)| to));

@@ -1,6 +1,7 @@
 //! The validated form of `[sources.<key>.routing]`. It says how each message's stream, topic and
 //! partition are chosen, which destinations are allowed, and how missing ones are created.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::capture_plan::TableName;
@@ -98,7 +99,8 @@ pub enum Durability {
 pub struct AdmissionPlan {
     /// Which list decides.
     pub mode: AdmissionMode,
-    /// Its entries; empty in mode `open`.
+    /// Its entries; empty in mode `open`. Those with a `*` come first, and the others are sorted, so
+    /// that a long list can be searched.
     pub entries: Vec<DestinationPattern>,
     /// Most live destinations, whatever the mode. Default 256.
     pub max_destinations: u32,
@@ -114,7 +116,7 @@ pub struct AdmissionPlan {
     /// The dead-letter topic, which is always admitted.
     pub dead_letter: Option<TopicName>,
     /// The topics of this cluster that mirrors in the same configuration write to. They are refused
-    /// in every mode, because a foreign message would stop the mirror.
+    /// in every mode, because a foreign message would stop the mirror. They are sorted.
     pub mirrored: Vec<TopicName>,
 }
 
@@ -130,7 +132,7 @@ pub enum AdmissionMode {
 }
 
 /// `{ stream = SEG, topic = SEG }`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DestinationPattern {
     /// A name in which each `*` stands for any text, or `None` for `*` alone.
     pub stream: Option<String>,
@@ -149,9 +151,14 @@ impl DestinationPattern {
 
     /// The one destination it names, if it has no `*`.
     pub fn literal(&self) -> Option<TopicName> {
+        self.literal_names().map(|(stream, topic)| TopicName::new(stream, topic))
+    }
+
+    /// The same as two names, by which [`AdmissionPlan::entries`] is sorted.
+    pub(crate) fn literal_names(&self) -> Option<(&str, &str)> {
         let stream = self.stream.as_deref().filter(|name| !name.contains('*'))?;
         let topic = self.topic.as_deref().filter(|name| !name.contains('*'))?;
-        Some(TopicName::new(stream, topic))
+        Some((stream, topic))
     }
 }
 
@@ -194,7 +201,12 @@ impl AdmissionPlan {
         if self.is_mirrored(stream, topic) {
             return false;
         }
-        let listed = || self.entries.iter().any(|entry| entry.covers(stream, topic));
+        let listed = || {
+            let wanted = Some((stream, topic));
+            let mut patterns = self.entries.iter().take_while(|it| it.literal_names().is_none());
+            self.entries.binary_search_by_key(&wanted, DestinationPattern::literal_names).is_ok()
+                || patterns.any(|entry| entry.covers(stream, topic))
+        };
         match self.mode {
             AdmissionMode::Open => true,
             AdmissionMode::Allowlist => listed(),
@@ -217,7 +229,7 @@ impl AdmissionPlan {
 
     /// Whether a mirror writes there.
     pub fn is_mirrored(&self, stream: &str, topic: &str) -> bool {
-        self.mirrored.iter().any(|name| *name.stream == *stream && *name.topic == *topic)
+        self.mirrored.binary_search_by_key(&(stream, topic), |it| (&*it.stream, &*it.topic)).is_ok()
     }
 }
 
@@ -233,12 +245,8 @@ impl RoutingPlan {
         let named = named.chain(&self.default).cloned();
         let named = named.chain(allowed.iter().filter_map(DestinationPattern::literal));
         let admitted = named.filter(|to| self.admission.admits(&to.stream, &to.topic));
-        let mut found: Vec<TopicName> = Vec::new();
-        for to in admitted.chain(self.admission.dead_letter.clone()) {
-            if !found.contains(&to) {
-                found.push(to);
-            }
-        }
-        found
+        let all = admitted.chain(self.admission.dead_letter.clone());
+        let mut known = BTreeSet::new();
+        all.filter(|to| known.insert(to.clone())).collect()
     }
 }

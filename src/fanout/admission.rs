@@ -129,9 +129,11 @@ mod tests {
             stream: segment(stream),
             topic: segment(topic),
         };
+        let mut entries = Vec::from_iter(entries.iter().map(entry));
+        entries.sort_by_key(DestinationPattern::literal);
         AdmissionPlan {
             mode,
-            entries: entries.iter().map(entry).collect(),
+            entries,
             max_destinations: 256,
             max_concurrent_destinations: 16,
             on_failure: OnAdmissionFailure::Error,

@@ -536,3 +536,21 @@ fn a_copy_that_begins_during_the_check_is_not_taken_for_foreign_messages() {
         assert_eq!(code, 0, "{out}{err}");
     });
 }
+
+#[test]
+fn the_text_has_the_first_of_many_warnings_and_json_has_all() {
+    let home = Home::new();
+    let entries = "{ stream = 's', topic = 'x' },\n".repeat(151);
+    let config = format!(
+        "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = '127.0.0.1:1'\ntoken = 't'\n\
+         [sources.r]\nkind = 'random'\nto = 'w'\nstream = 's'\ntopic = 't'\n\
+         [sources.r.routing.admission]\nmode = 'denylist'\ndenylist = [{entries}]"
+    );
+    std::fs::write(home.config_file(), config).expect("a configuration file");
+    let file = home.config_file().display().to_string();
+    let (code, text, errors) = home.run(&["check", "--file-only", "--config", &file]);
+    assert_eq!((code, text.matches("listed twice").count()), (0, 100), "{text}{errors}");
+    assert!(text.contains("and 50 more, which --json lists"), "{text}");
+    let (_, json, _) = home.run(&["check", "--file-only", "--json", "--config", &file]);
+    assert_eq!(json.matches("listed twice").count(), 150);
+}

@@ -2,6 +2,7 @@
 //! messages may be routed, `circuit_breaker` says when to suspend sends to a failing destination,
 //! and `topic_defaults` gives the options of the topics that Tidegate creates.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::read_destination;
@@ -207,16 +208,15 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
         section.fail(key, words("an empty list", "at least one entry", ENTRY_EXAMPLE));
         return None;
     }
-    let mut entries: Vec<DestinationPattern> = Vec::new();
+    let mut entries = BTreeSet::new();
     let mut good = true;
     for entry in &sections {
         entry.refuse_unknown("destination");
-        let (stream, topic) = (segment(entry, "stream"), segment(entry, "topic"));
-        let (Some(stream), Some(topic)) = (stream, topic) else {
+        let Some(pattern) = read_pattern(entry) else {
             good = false;
             continue;
         };
-        if stream.is_none() && topic.is_none() {
+        if pattern.stream.is_none() && pattern.topic.is_none() {
             let advice = match key {
                 "allowlist" => "write mode = \"open\" to admit every destination",
                 _ => {
@@ -229,15 +229,20 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
             good = false;
             continue;
         }
-        let pattern = DestinationPattern { stream, topic };
-        if entries.contains(&pattern) {
+        if !entries.insert(pattern) {
             let advice = "remove one of the two";
             entry.warn_here(words("listed twice", "each entry once", advice));
-            continue;
         }
-        entries.push(pattern);
     }
+    let mut entries = Vec::from_iter(entries);
+    entries.sort_by(|a, b| a.literal_names().cmp(&b.literal_names()));
     good.then_some(entries)
+}
+
+/// Reads one entry of the allowlist or the denylist.
+pub(super) fn read_pattern(entry: &Section<'_>) -> Option<DestinationPattern> {
+    let (stream, topic) = segment(entry, "stream").zip(segment(entry, "topic"))?;
+    Some(DestinationPattern { stream, topic })
 }
 
 /// `Some(None)` is `*`.

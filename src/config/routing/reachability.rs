@@ -1,7 +1,10 @@
 //! Warns about destinations that the routing names but that no message can reach, for example an
 //! allowlist entry that no row can match.
 
+use std::collections::BTreeSet;
+
 use super::TableEntry;
+use super::admission::read_pattern;
 use crate::config::DeliveryPlan;
 use crate::config::capture_plan::TableSelection;
 use crate::config::reader::{Section, words};
@@ -50,14 +53,15 @@ pub(super) fn warn_route(routing: &Section<'_>, table: &Section<'_>, plan: &Deli
     // The entries of a mapping that is not fetched yet may reach anything.
     if route.url.is_none() {
         let destinations = plan.rules.all().iter().filter_map(|rule| rule.destination.as_ref());
-        let named = Vec::from_iter(destinations.map(|destination| destination.pattern()));
+        let named = BTreeSet::from_iter(destinations.map(|destination| destination.pattern()));
         warn_entries(routing, &plan.routing, |entry| {
             let meets = |listed: &Option<String>, name: &str| {
                 NamePattern::new(listed.as_deref().unwrap_or("*")).overlaps(&NamePattern::new(name))
             };
-            named
-                .iter()
-                .any(|to| meets(&entry.stream, &to.stream) && meets(&entry.topic, &to.topic))
+            entry.literal().is_some_and(|to| named.contains(&to))
+                || named
+                    .iter()
+                    .any(|to| meets(&entry.stream, &to.stream) && meets(&entry.topic, &to.topic))
         });
     }
 }
@@ -110,21 +114,10 @@ fn warn_entries(
     }
     let Some(admission) = routing.peek_table("admission") else { return };
     let sections = admission.table_array("allowlist", "").unwrap_or_default();
-    let mut seen_before: Vec<&DestinationPattern> = Vec::new();
+    let mut seen_before = BTreeSet::new();
     for section in &sections {
-        let text = |key| section.text(key).map(|text| text.value);
-        let is_it = |entry: &&DestinationPattern| {
-            let same = |segment: &Option<String>, key| {
-                text(key).as_deref() == Some(segment.as_deref().unwrap_or("*"))
-            };
-            same(&entry.stream, "stream") && same(&entry.topic, "topic")
-        };
-        let Some(entry) = plan.admission.entries.iter().find(is_it) else { continue };
-        if seen_before.contains(&entry) {
-            continue;
-        }
-        seen_before.push(entry);
-        if !is_reachable(entry) {
+        let Some(entry) = read_pattern(section) else { continue };
+        if !is_reachable(&entry) && seen_before.insert(entry) {
             let advice = "remove the entry, or route something there";
             let seen = "nothing can reach it: no table, column or default names it";
             section.warn_here(words(seen, "an entry that a message can match", advice));

@@ -1,6 +1,7 @@
 //! Reads the settings of a `kind = "postgres_cdc"` source, which captures changes through logical
 //! replication: the database, the tables to capture, and the format of the payload.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
@@ -347,6 +348,8 @@ pub(super) fn read_table_list(
         return None;
     }
     let mut tables: Vec<TableName> = Vec::new();
+    let mut patterns = Vec::new();
+    let mut names = BTreeSet::new();
     let mut good = true;
     for (at, text) in &texts {
         let said = match parse(text) {
@@ -354,10 +357,15 @@ pub(super) fn read_table_list(
                 let overlaps = |it: &&TableName| {
                     it.covers(&table.schema, &table.name) || table.covers(&it.schema, &it.name)
                 };
-                let seen = match tables.iter().find(overlaps) {
+                let has_wildcard = table.is_pattern() || table.is_in_any_schema();
+                // A new name can overlap only with a pattern.
+                let is_new_name = !has_wildcard && names.insert(table.clone());
+                let others = if is_new_name { &patterns } else { &tables };
+                let seen = match others.iter().find(overlaps) {
                     Some(other) if *other == table => format!("{table} is listed twice"),
                     Some(other) => format!("{other} and {table} overlap"),
                     None => {
+                        patterns.extend(has_wildcard.then(|| table.clone()));
                         tables.push(table);
                         continue;
                     }

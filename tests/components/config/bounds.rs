@@ -130,3 +130,42 @@ fn the_admin_address_must_be_on_loopback_or_behind_a_token() {
     refuses(&text, 5, "admin.listen", &["\"localhost:8099\"", "for localhost write 127.0.0.1"]);
     refuses(&changed("listen = \"127.0.0.1:8099\"\n", ""), 4, "admin.listen", &["missing"]);
 }
+
+/// A file source with these lines from line 10 on.
+fn with_file_source(lines: &str) -> String {
+    format!(
+        "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = '127.0.0.1:1'\ntoken = 't'\n\
+         [sources.f]\nkind = 'file'\nto = 'w'\npaths = ['/l']\n{lines}"
+    )
+}
+
+#[test]
+fn a_long_allowlist_admits_its_names_and_patterns_in_any_order() {
+    let entry = |number: u32| match number % 5000 {
+        7 => format!("{{ stream = 's', topic = 'p{number}-*' }},\n"),
+        _ => format!("{{ stream = 's', topic = 't{number}' }},\n"),
+    };
+    let entries: String = (0..15_000).rev().map(entry).collect();
+    let text = with_file_source(&format!(
+        "routing.rules = [{{ stream = 's', topic = '{{field.type}}' }}]\n\
+         [sources.f.routing.admission]\nmode = 'allowlist'\nmax_destinations = 20000\n\
+         allowlist = [{entries}]"
+    ));
+    let plan = read(&text).unwrap().routed.remove(0).delivery;
+    assert_eq!(plan.literals().len(), 14_997);
+    let admits = |topic| plan.routing.admission.admits("s", topic);
+    assert_eq!(["t0", "t14999", "p7-a", "p10007-"].map(admits), [true; 4]);
+    assert_eq!(["t7", "t15000", "p8-a", "t"].map(admits), [false; 4]);
+}
+
+#[test]
+fn only_the_first_of_many_errors_are_printed() {
+    let keys: String = (0..1500).map(|number| format!(" k{number} = 1\n")).collect();
+    let errors =
+        read(&with_file_source(&format!("stream = 's'\ntopic = 't'\n{keys}"))).unwrap_err();
+    let places = errors.findings().iter().filter_map(|it| it.at).map(|at| (at.line, at.column));
+    assert!(places.eq((12..1512).map(|line| (line, 2))));
+    let text = errors.to_string();
+    assert_eq!(text.matches("unknown key").count(), 100);
+    assert!(text.ends_with("and 1400 more errors, which `tidegate check --json` lists"));
+}
