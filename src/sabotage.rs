@@ -11,6 +11,8 @@ pub enum Sabotage {
     AckBeforeDurable,
     /// A second send to a partition goes out before the first is answered.
     WindowOfTwo,
+    /// A staged send gets its last byte before the send before it is acked.
+    StagedSendCompletedEarly,
     /// A record that was cut at its head keeps its message numbers.
     HeadCutAsIs,
     /// The position of a capture moves with each row.

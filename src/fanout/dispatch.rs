@@ -8,6 +8,7 @@
 //! the outcome of the send is *unknown*. The writer then drops its queue, and the feed reads the
 //! destination before it sends again.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -67,8 +68,9 @@ pub enum Ack {
 #[derive(Debug, Default)]
 pub struct Writer {
     queue: Runs,
-    /// A refused batch, which is sent again unchanged before the queue.
-    batch_to_resend: Option<Batch>,
+    /// The batches that have left the queue, because they were refused or are staged. They are
+    /// sent unchanged before the queue.
+    cut_batches: VecDeque<Batch>,
     in_flight: Option<InFlight>,
     next_offset: u64,
     next_send_at: Millis,
@@ -150,13 +152,13 @@ impl Writer {
         self.queue.bytes() as u64
     }
 
-    /// The bytes that wait to be sent, a refused batch included.
+    /// The bytes that wait to be sent, refused and staged batches included.
     pub(crate) fn unsent_bytes(&self) -> u64 {
-        self.waiting() + self.batch_to_resend.as_ref().map_or(0, |batch| batch.len() as u64)
+        self.waiting() + self.cut_batches.iter().map(|batch| batch.len() as u64).sum::<u64>()
     }
 
     fn has_queued(&self) -> bool {
-        !self.queue.is_empty() || self.batch_to_resend.is_some()
+        !self.queue.is_empty() || !self.cut_batches.is_empty()
     }
 
     /// Whether a send is in flight and awaits its reply.
@@ -167,7 +169,7 @@ impl Writer {
     /// Drops what is queued but not sent.
     pub fn clear_queue(&mut self) {
         self.queue.clear();
-        self.batch_to_resend = None;
+        self.cut_batches.clear();
     }
 
     /// The destination offset that the next message must get.
@@ -181,7 +183,7 @@ impl Writer {
         if self.in_flight.is_some() {
             return None;
         }
-        let again = self.batch_to_resend.as_ref().map(Batch::first_offset);
+        let again = self.cut_batches.front().map(Batch::first_offset);
         again.or_else(|| self.queue.first_offset())
     }
 
@@ -197,14 +199,33 @@ impl Writer {
         if is_busy || now < self.next_send_at {
             return Ok(None);
         }
-        let batch = match self.batch_to_resend.take() {
-            Some(batch) => Some(batch),
-            None => self.queue.take(&self.batch_limits(most))?,
-        };
-        let Some(batch) = batch else { return Ok(None) };
+        if !self.cut_batches.is_empty() {
+            return Ok(self.next_cut_batch());
+        }
+        Ok(self.queue.take(&self.batch_limits(most))?.map(|batch| self.begin_send(batch)))
+    }
+
+    /// Like `next`, for a batch that has left the queue already. No send may be in flight.
+    pub(crate) fn next_cut_batch(&mut self) -> Option<Relay> {
+        self.cut_batches.pop_front().map(|batch| self.begin_send(batch))
+    }
+
+    fn begin_send(&mut self, batch: Batch) -> Relay {
         let relay = batch.relay().clone();
         self.in_flight = Some(InFlight { batch, expected: self.next_offset });
-        Ok(Some(relay))
+        relay
+    }
+
+    /// Takes a batch from the queue to be staged behind the send in flight. Returns it with the
+    /// destination offset that it must get, or `None` while a bad message is being searched for.
+    pub(crate) fn cut_ahead(&mut self, most: SendLimits) -> Option<(Relay, u64)> {
+        let sent = self.in_flight.as_ref().filter(|_| self.max_messages_per_send.is_none())?;
+        let earlier = self.cut_batches.iter().chain([&sent.batch]);
+        let offset = sent.expected + earlier.map(|batch| u64::from(batch.count())).sum::<u64>();
+        let batch = self.queue.take(&self.batch_limits(most)).ok()??;
+        let relay = batch.relay().clone();
+        self.cut_batches.push_back(batch);
+        Some((relay, offset))
     }
 
     /// Like `next`, but takes only one message from the queue. Such a send measures the
@@ -300,7 +321,7 @@ impl Writer {
     /// was not appended, or that duplicates are acceptable.
     pub fn put_back(&mut self) {
         if let Some(refused) = self.in_flight.take() {
-            self.batch_to_resend = Some(refused.batch);
+            self.cut_batches.push_front(refused.batch);
         }
     }
 
@@ -457,6 +478,20 @@ mod tests {
         let Ack::Done(_) = writer.confirmed(Some(0)) else { panic!("not acked") };
         let next = writer.next(later, NEAR).unwrap().unwrap();
         assert_eq!((next.first_offset(), next.count()), (5, 5));
+    }
+
+    #[test]
+    fn batches_that_were_cut_ahead_follow_a_refused_one_at_their_offsets() {
+        let alone = SendLimits { merged: 1, ..FAR };
+        let mut writer = Writer::default();
+        writer.restart(50);
+        writer.push(run(0, 4, 10, 100));
+        assert!(writer.cut_ahead(alone).is_none(), "no send is in flight");
+        writer.next(NOW, alone).unwrap().unwrap();
+        let mut cut = || writer.cut_ahead(alone).map(|(relay, at)| (relay.first_offset(), at));
+        assert_eq!([cut(), cut()], [Some((10, 60)), Some((20, 70))]);
+        writer.put_back();
+        assert_eq!(send_all(&mut writer, FAR), [0, 10, 20, 30].map(|first| (first, 10, 1)));
     }
 
     #[test]

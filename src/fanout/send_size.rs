@@ -34,6 +34,8 @@ pub(crate) struct SendSize {
     bytes: u64,
     /// Half of the smallest request that was refused as too large.
     most: u64,
+    /// A further limit, which a feed sets while it stages its sends.
+    pub limit: u64,
     /// The times of the latest small requests, the newest first.
     samples: [Option<Duration>; SAMPLES],
     /// The time that large requests have taken since the newest sample.
@@ -45,6 +47,7 @@ impl Default for SendSize {
         SendSize {
             bytes: LEAST,
             most: u64::MAX,
+            limit: u64::MAX,
             samples: [None; SAMPLES],
             unsampled: Duration::ZERO,
         }
@@ -60,7 +63,7 @@ pub(crate) fn size_for(delay: Duration) -> u64 {
 impl SendSize {
     /// The most bytes that the next request should carry.
     pub fn bytes(&self) -> u64 {
-        self.bytes.min(self.most)
+        self.bytes.min(self.most).min(self.limit)
     }
 
     /// Whether the next request should be as small as possible, to measure the delay.

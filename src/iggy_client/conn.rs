@@ -24,13 +24,14 @@ use super::intake::Intake;
 use super::login::LoginExchange;
 use super::stream::Stream;
 use super::traffic;
+use super::window_limit::WindowMeter;
 use crate::config::{ClusterPlan, Credentials};
 pub use crate::iggy_client::client::IDLE_PING;
 use crate::iggy_client::client::{Client, ClientOptions, ClientOutput, SessionCache, SocketId};
 use crate::iggy_client::event::{ClientEvent, ConnId, Ticket};
 use crate::iggy_client::wait::{ConnEvent, WaitCommand};
-use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::{Reply, Request};
 use crate::net::counters::{SocketProgress, TcpCounters};
 use crate::net::dial::ConnTask;
 use crate::net::error::ConnFailure;
@@ -93,6 +94,8 @@ pub(crate) struct SocketHandle {
     traffic_meter: RefCell<SocketMeter>,
     /// Whether a frame of a backlog has been written or has begun to arrive since the latest reply.
     has_carried_bulk_frame: Cell<bool>,
+    /// Set from a large frame until the next ack.
+    pub(super) window_meter: RefCell<Option<WindowMeter>>,
 }
 
 impl Dial {
@@ -142,6 +145,14 @@ impl Conn {
 
     pub(crate) fn handle_long_poll_command(&self, command: WaitCommand) {
         self.shared.with_client(|client, now| client.handle_long_poll_command(now, command));
+    }
+
+    pub(crate) fn stage_next_send(&self) {
+        self.shared.with_client(Client::stage_next_send);
+    }
+
+    pub(crate) fn complete_send(&self) {
+        self.shared.with_client(|client, _| client.complete_send());
     }
 
     pub(crate) fn set_idle_ping_interval(&self, silence: Duration) {
@@ -234,6 +245,15 @@ impl ConnState {
         }
     }
 
+    fn report_window_limit(&self) {
+        for socket in self.sockets.borrow().values() {
+            if socket.window_meter.take().is_some_and(WindowMeter::end) {
+                let event = ConnEvent::WindowLimit(self.dial_options.conn);
+                (self.dial_options.events)(ClientEvent::Conn(event));
+            }
+        }
+    }
+
     /// Reads the kernel's counters of the socket, and adds them to the cluster's traffic metrics.
     /// Returns the progress since the previous call.
     pub(crate) fn read_tcp_counters(&self, socket: &SocketHandle) -> Option<SocketProgress> {
@@ -270,6 +290,7 @@ impl ConnState {
                     reported_counters: Cell::default(),
                     traffic_meter: RefCell::default(),
                     has_carried_bulk_frame: Cell::default(),
+                    window_meter: RefCell::default(),
                 });
                 self.sockets.borrow_mut().insert(id, socket.clone());
                 monoio::spawn(run_socket(self.clone(), socket, address));
@@ -277,6 +298,9 @@ impl ConnState {
             ClientOutput::Write { socket, number, frame } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
                     self.count_frame(socket, frame.len());
+                    if let Some(meter) = WindowMeter::begin(socket.task.fd(), frame.len()) {
+                        socket.window_meter.replace(Some(meter));
+                    }
                     socket.unsent_frames.borrow_mut().push_back(Frame { number, bytes: frame });
                     socket.task.wake();
                 }
@@ -288,7 +312,12 @@ impl ConnState {
                     socket.task.fail(ConnFailure::Closed);
                 }
             }
-            ClientOutput::Event(event) => (self.dial_options.events)(event),
+            ClientOutput::Event(event) => {
+                if matches!(event, ClientEvent::Replied { result: Ok(Reply::Sent { .. }), .. }) {
+                    self.report_window_limit();
+                }
+                (self.dial_options.events)(event)
+            }
             ClientOutput::ConnEvent(event) => (self.dial_options.events)(ClientEvent::Conn(event)),
             ClientOutput::Stray { size } => {
                 let total = self.unmatched_reply_count.get() + 1;

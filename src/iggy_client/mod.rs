@@ -17,3 +17,4 @@ pub(crate) mod login;
 pub(crate) mod stream;
 pub(crate) mod traffic;
 pub(crate) mod wait;
+mod window_limit;

@@ -16,6 +16,7 @@ use super::conn::{ConnState, SocketHandle};
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
 use super::stream::{Stream, StreamWriter};
+use super::window_limit::WindowMeter;
 use crate::iggy_client::client::BodyAction;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
@@ -177,6 +178,7 @@ async fn write_all(shared: &Rc<ConnState>, socket: &SocketHandle, stream: &mut S
             Err(error) => task.fail(ConnFailure::Lost(error.to_string())),
         }
         if let Some(fd) = task.fd().filter(|_| !batch.is_empty() && !task.is_ending()) {
+            socket.window_meter.borrow_mut().iter_mut().for_each(WindowMeter::handle_partial_write);
             tcp::await_room_in_send_buffer(fd).await;
         }
     }

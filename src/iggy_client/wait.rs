@@ -22,6 +22,8 @@ pub(crate) struct Capabilities {
     /// The client sends each poll to the partition's primary, which may be another node than the
     /// one that answers topic lookups.
     pub polls_primaries: bool,
+    /// A send may be written without its last byte, and completed later.
+    pub can_stage: bool,
     /// The most messages that a poll returns, if there is such a limit.
     pub max_poll_messages: Option<u32>,
 }
@@ -94,4 +96,6 @@ pub(crate) enum ConnEvent {
     /// The round-trip time that TCP has measured. This arrives just before a large reply, or the
     /// reply to a large request.
     RoundTrip(ConnId, TcpRoundTrip),
+    /// The connection's window, and not the link, has limited the send whose ack follows.
+    WindowLimit(ConnId),
 }

@@ -137,6 +137,11 @@ pub enum Output {
         /// Without a reply for this long, the request fails with [`Failure::TimedOut`].
         timeout: Duration,
     },
+    /// Withhold the last byte of the send that follows on this connection, so that the server
+    /// cannot execute it. No other request may follow before [`Output::CompleteSend`].
+    StageNextSend(ConnId),
+    /// Write the byte that was withheld.
+    CompleteSend(ConnId),
     /// Start or cancel a long poll, which the server answers when new messages arrive.
     Wait(ConnId, WaitCommand),
     /// From now on, verify the large poll replies of this connection while they arrive, when their

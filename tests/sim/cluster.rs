@@ -52,6 +52,8 @@ pub struct Cluster {
     pub routes: bool,
     /// A send of several messages in more bytes than this ends its connection.
     pub send_limit: usize,
+    /// Whether the window of its connection limits every send.
+    pub has_narrow_windows: bool,
     administrators: u128,
 }
 
@@ -87,6 +89,7 @@ impl Cluster {
             latency: 1,
             routes: false,
             send_limit: usize::MAX,
+            has_narrow_windows: false,
             administrators: 0,
         }
     }

@@ -7,7 +7,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::Config;
 use crate::control::paths::PathControllers;
 use crate::iggy_client::cluster::view::ClusterView;
-use crate::iggy_client::event::Failure;
+use crate::iggy_client::event::{ConnId, Failure};
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
@@ -327,15 +327,20 @@ impl Daemon {
                 world.agenda.later(0, Due::News(owner, Input::replied(ticket, result)));
             }
             Output::Request { conn, ticket, request, reply_limit, timeout } => {
-                // Another node refuses the send, and the end is read again.
-                if self.wires.leads(world, owner, conn) {
-                    let may_be_misled = self.wires.reaches_failed_node(world, owner, conn);
-                    self.check_send(world, shard, &request, may_be_misled);
+                if !self.wires.is_staging(owner, conn) {
+                    self.check_send(world, (shard, conn), &request);
                 }
                 world.blame.asked((shard, ticket), &request);
                 let to = (owner, conn);
                 let what = (ticket, &request);
                 self.wires.request(world, to, what, reply_limit, timeout);
+            }
+            Output::StageNextSend(conn) => self.wires.stage_next_send(world, owner, conn),
+            Output::CompleteSend(conn) => {
+                if let Some(send) = self.wires.staged_send(owner, conn) {
+                    self.check_send(world, (shard, conn), send);
+                }
+                self.wires.complete_send(world, owner, conn);
             }
             Output::Persist { source, generation, image } => {
                 let file = (source, shard, generation);
@@ -361,7 +366,12 @@ impl Daemon {
 }
 
 impl Daemon {
-    fn check_send(&self, world: &mut World, shard: u16, request: &Request, may_be_misled: bool) {
+    fn check_send(&self, world: &mut World, (shard, conn): (u16, ConnId), request: &Request) {
+        // Another node refuses the send, and the end is read again.
+        if !self.wires.leads(world, Owner::Shard(shard), conn) {
+            return;
+        }
+        let may_be_misled = self.wires.reaches_failed_node(world, Owner::Shard(shard), conn);
         let Request::Send { stream, topic, to: SendTo::Partition(partition), record } = request
         else {
             return;

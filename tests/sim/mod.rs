@@ -47,6 +47,7 @@ mod sabotage;
 mod scenario;
 mod seeds;
 mod shadow;
+mod staging;
 mod story;
 mod surveys;
 mod webhooks;

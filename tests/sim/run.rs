@@ -22,6 +22,7 @@ use crate::sim::random::Generator;
 use crate::sim::scenario::{Policy, Scenario, Topic, is_far};
 use crate::sim::shadow::{Line, lines};
 use crate::sim::webhooks::Senders;
+use crate::sim::wire::StagedSends;
 use crate::sim::world::World;
 use crate::sim::{exactly_once, invariants, oracle, poll, workload};
 
@@ -49,6 +50,7 @@ pub struct Figures {
     /// As the world counted them.
     pub lists: u64,
     pub slots: u64,
+    pub staged_sends: StagedSends,
     pub coverage: Coverage,
     /// Of everything that happened, in its order.
     pub digest: u64,
@@ -90,6 +92,17 @@ pub fn run_with_consumers(seed: u64, is_told: bool) {
     play(sim);
 }
 
+/// The same with bursts of messages for a distant destination, whose connections limit each send.
+pub fn run_with_narrow_windows(seed: u64) -> StagedSends {
+    let mut sim = Sim::new(seed, std::env::var_os("STORY").is_some());
+    sim.scenario.is_far = !sim.scenario.is_tight;
+    sim.plan = sim.scenario.plan(sim.scenario.policy);
+    let west = &mut sim.world.clusters[crate::sim::scenario::WEST];
+    west.latency = 30;
+    west.has_narrow_windows = true;
+    play(sim).staged_sends
+}
+
 fn play(mut sim: Sim) -> Figures {
     sim.start();
     sim.await_first_listing();
@@ -107,7 +120,8 @@ fn play(mut sim: Sim) -> Figures {
     }
     sim.rest();
     sim.rest_consumers();
-    Figures { lists: sim.world.lists, slots: sim.world.slots, ..sim.figures }
+    let World { lists, slots, staged_sends, .. } = sim.world;
+    Figures { lists, slots, staged_sends, ..sim.figures }
 }
 
 impl Sim {

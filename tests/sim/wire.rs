@@ -1,5 +1,6 @@
 //! The simulated daemon's connections to Iggy. They run the product's own [`Client`], and pass its
-//! frames to the built-in broker through the agenda instead of sockets.
+//! frames to the built-in broker through the agenda instead of sockets. Like a server, a socket
+//! keeps a frame until its last byte arrives, and drops it when it ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::iggy_client::wait::{ConnEvent, WaitCommand};
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
 use crate::iggy_wire::session::Outgoing;
-use crate::iggy_wire::{Request, SendTo};
+use crate::iggy_wire::{Reply, Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
 use crate::net::error::{ConnFailure, Place};
@@ -56,12 +57,30 @@ struct Sending {
     copy: Vec<u8>,
 }
 
+/// How many sends were staged, and how many of them were completed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StagedSends {
+    pub staged: u64,
+    pub completed: u64,
+}
+
+/// The send that a shard stages on a connection.
+#[derive(Default)]
+enum Staged {
+    #[default]
+    None,
+    Announced,
+    Send(Ticket, Box<Request>),
+}
+
 struct Socket {
     node: usize,
     address: Arc<str>,
     transport: u64,
     /// Its handshake was accepted.
     is_open: bool,
+    /// The start of a frame whose rest has not been written.
+    half_sent: Option<Outgoing>,
 }
 
 struct Link {
@@ -73,7 +92,9 @@ struct Link {
     client: Client,
     /// `None` while a dial is about to be refused.
     sockets: BTreeMap<SocketId, Option<Socket>>,
+    /// The complete sends that have no answer yet.
     sends: BTreeMap<Ticket, Sending>,
+    staged: Staged,
     /// The earliest [`Due::Timer`] on the agenda.
     timer_at: Option<Millis>,
 }
@@ -122,8 +143,9 @@ impl Wires {
         });
         self.last += 1;
         let number = self.last;
-        let (sockets, sends, timer_at) = Default::default();
-        let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
+        let (sockets, sends, staged, timer_at) = Default::default();
+        let link =
+            Link { number, owner, conn, cluster, plan, client, sockets, sends, staged, timer_at };
         self.links.insert(number, link);
         self.drive(world, number, |_, _| ());
     }
@@ -155,16 +177,60 @@ impl Wires {
             let lost = Input::replied(ticket, Err(Failure::Lost));
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
+        if self.is_staging(owner, conn) {
+            world.staged_sends.staged += 1;
+            let link = self.links.get_mut(&number).expect("it was found");
+            link.staged = Staged::Send(ticket, Box::new(request.clone()));
+        } else {
+            self.record_send(world, number, ticket, request);
+        }
+        self.drive(world, number, |link, world| {
+            link.client.send_call(now(world), ticket, request.clone(), limit, timeout);
+        });
+    }
+
+    /// Records a send that a server can now execute.
+    fn record_send(&mut self, world: &World, number: u64, ticket: Ticket, request: &Request) {
         let sending = Sending::of(request);
         let to = sending.as_ref().map(|sending| &sending.to);
         if let Some(to) = to.filter(|to| to.is_some() && !world.has_balanced_mirror) {
             let mut others = self.links.values().flat_map(|link| link.sends.values());
             assert!(others.all(|other| other.to != *to), "I2: two sends to {to:?} at once");
         }
-        self.drive(world, number, |link, world| {
-            link.sends.extend(sending.map(|sending| (ticket, sending)));
-            link.client.send_call(now(world), ticket, request.clone(), limit, timeout);
-        });
+        let link = self.links.get_mut(&number).expect("a connection");
+        link.sends.extend(sending.map(|sending| (ticket, sending)));
+    }
+
+    pub fn stage_next_send(&mut self, world: &mut World, owner: Owner, conn: ConnId) {
+        if let Some(number) = self.find(owner, conn) {
+            self.drive(world, number, |link, world| {
+                link.staged = Staged::Announced;
+                link.client.stage_next_send(now(world));
+            });
+        }
+    }
+
+    /// Whether the next request on this connection is a staged send.
+    pub fn is_staging(&self, owner: Owner, conn: ConnId) -> bool {
+        let link = self.find(owner, conn).map(|number| &self.links[&number]);
+        link.is_some_and(|link| matches!(link.staged, Staged::Announced))
+    }
+
+    pub fn staged_send(&self, owner: Owner, conn: ConnId) -> Option<&Request> {
+        match &self.links[&self.find(owner, conn)?].staged {
+            Staged::Send(_, request) => Some(request),
+            Staged::None | Staged::Announced => None,
+        }
+    }
+
+    pub fn complete_send(&mut self, world: &mut World, owner: Owner, conn: ConnId) {
+        let Some(number) = self.find(owner, conn) else { return };
+        let link = self.links.get_mut(&number).expect("it was found");
+        if let Staged::Send(ticket, request) = std::mem::take(&mut link.staged) {
+            world.staged_sends.completed += 1;
+            self.record_send(world, number, ticket, &request);
+        }
+        self.drive(world, number, |link, _| link.client.complete_send());
     }
 
     /// Starts or cancels a wait of a shard.
@@ -320,11 +386,18 @@ impl Link {
             ClientOutput::Open { socket, address } => self.open(world, socket, address),
             ClientOutput::Write { socket, number, frame } => {
                 self.client.handle_written(now(world), socket, number, true);
-                self.submit(world, socket, &frame);
+                if let Some(frame) = self.assemble(socket, frame) {
+                    self.submit(world, socket, &frame);
+                }
             }
             ClientOutput::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
             ClientOutput::Event(event) => {
                 let event = Input::from(event);
+                if let Input::Replied { result: Ok(Reply::Sent { .. }), .. } = &event
+                    && world.clusters[self.cluster].has_narrow_windows
+                {
+                    self.perform(world, ClientOutput::ConnEvent(ConnEvent::WindowLimit(self.conn)));
+                }
                 if let Input::Replied { ticket, .. } = &event {
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
                 }
@@ -344,7 +417,7 @@ impl Link {
         let node = target.nodes.iter().position(|node| node.up && node.address == address);
         let socket = node.map(|node| {
             let transport = target.core.connect_to(node, String::new());
-            Socket { node, address: address.clone(), transport, is_open: false }
+            Socket { node, address: address.clone(), transport, is_open: false, half_sent: None }
         });
         self.sockets.insert(id, socket);
         let (after, why) =
@@ -357,6 +430,26 @@ impl Link {
                 Err(cause) => self.end(world, id, cause),
             }
         }
+    }
+
+    /// Adds written bytes to what the socket has received, and returns the frame once it is whole.
+    fn assemble(&mut self, socket: SocketId, bytes: Outgoing) -> Option<Outgoing> {
+        let half_sent = &mut self.sockets.get_mut(&socket)?.as_mut()?.half_sent;
+        let frame = match half_sent.take() {
+            Some(mut start) => {
+                start.more.extend(bytes.parts().cloned());
+                start
+            }
+            None => bytes,
+        };
+        let size = u32::from_le_bytes(*frame.head[48..].first_chunk().expect("a header")) as usize;
+        if frame.len() < size {
+            *half_sent = Some(frame);
+            return None;
+        }
+        assert_eq!(frame.len(), size, "other bytes have followed a half-sent frame");
+        assert!(!matches!(self.staged, Staged::Send(..)), "I2: a staged send has arrived whole");
+        Some(frame)
     }
 
     fn submit(&mut self, world: &mut World, socket: SocketId, outgoing: &Outgoing) {

@@ -20,6 +20,7 @@ use crate::sim::policies::Policies;
 use crate::sim::poll::Table;
 use crate::sim::postgres::Postgres;
 use crate::sim::story::Story;
+use crate::sim::wire::StagedSends;
 
 pub struct World {
     pub rng: fastrand::Rng,
@@ -44,6 +45,7 @@ pub struct World {
     pub lists: u64,
     /// The number of requests for the oversize permit.
     pub slots: u64,
+    pub staged_sends: StagedSends,
     /// Destination topics that somebody replaced, and when, µs.
     pub replaced: BTreeMap<TopicName, u64>,
     /// Destination partitions that somebody else wrote to.
@@ -79,6 +81,7 @@ impl World {
             accept_gap: false,
             lists: 0,
             slots: 0,
+            staged_sends: StagedSends::default(),
             story: Story::new(is_told),
             replaced: BTreeMap::new(),
             shared: BTreeSet::new(),

@@ -21,6 +21,7 @@ mod login;
 mod pool;
 mod routes;
 mod socket;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -499,6 +500,7 @@ impl Client {
             can_wait: is_v010,
             limits_bytes: is_v010,
             polls_primaries: is_v010,
+            can_stage: self.can_stage(),
             max_poll_messages: self.dialect().is_translated().then_some(MAX_POLL_MESSAGES),
         };
         let capable = ConnEvent::Capable(self.conn, capabilities);

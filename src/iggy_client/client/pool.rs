@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::login::{HandshakeResult, LoginState};
 use super::socket::{IncomingReply, OpenSocket, PendingRequest, RawReply, ReplyRecipient};
+use super::staging::LastByte;
 use super::{BodyAction, ClientOutput, MAX_INTERNAL_REPLY_BYTES, SocketId};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_client::event::{ClientEvent, Failure, Ticket};
@@ -67,6 +68,7 @@ pub(super) struct SocketPool {
     pub lost_calls: BTreeSet<Ticket>,
     /// The address that most recently accepted a login, or a further socket for the session.
     pub last_accepting_address: Option<Arc<str>>,
+    pub last_byte: LastByte,
     sockets: BTreeMap<SocketId, OpenSocket>,
     /// The connection attempts in progress, by the id of the socket that each is opening.
     dials: BTreeMap<SocketId, DialAttempt>,
@@ -86,6 +88,7 @@ impl SocketPool {
             socket_events: VecDeque::new(),
             lost_calls: BTreeSet::new(),
             last_accepting_address: None,
+            last_byte: LastByte::default(),
             sockets: BTreeMap::new(),
             dials: BTreeMap::new(),
             closing_sockets: BTreeSet::new(),
@@ -121,13 +124,11 @@ impl SocketPool {
         frame: Outgoing,
         pending: PendingRequest,
     ) {
-        if let Some(open) = self.sockets.get_mut(&socket) {
-            let admitted = open.admit(number, frame, pending);
-            self.outputs.extend(admitted.map(|frame| ClientOutput::Write {
-                socket,
-                number,
-                frame,
-            }));
+        let Some(open) = self.sockets.get_mut(&socket) else { return };
+        let Some(frame) = open.admit(number, frame, pending) else { return };
+        match self.last_byte.write(socket, number, frame) {
+            Some(write) => self.outputs.push_back(write),
+            None => self.fail_socket(socket, ConnFailure::Closed),
         }
     }
 

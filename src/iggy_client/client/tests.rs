@@ -3,6 +3,7 @@
 mod management;
 mod reads;
 mod rig;
+mod staging;
 
 use std::time::Duration;
 

@@ -350,6 +350,8 @@ impl EventLoop {
                 conn.skip_oversize_replies(MAX_SKIPPED_REPLY_BYTES)
             }),
             Output::ScanPolls(conn) => self.with_network_conn(conn, Conn::enable_poll_verification),
+            Output::StageNextSend(conn) => self.with_network_conn(conn, Conn::stage_next_send),
+            Output::CompleteSend(conn) => self.with_network_conn(conn, Conn::complete_send),
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
             }

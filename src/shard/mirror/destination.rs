@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::copying::read_back::AckedSample;
+use super::copying::staging::Staging;
 use super::leader::DestinationLeader;
 use super::parts::{FeedConfig, FeedTransition};
 use crate::batch::SourceKey;
@@ -51,6 +52,7 @@ pub(crate) struct Destination {
     cluster: Arc<ClusterPlan>,
     leader: DestinationLeader,
     writer: Writer,
+    pub staging: Staging,
     latest_send: LatestSend,
     /// The topic's number of partitions at the latest lookup.
     pub partition_count: u32,
@@ -86,6 +88,7 @@ impl Destination {
                 ctx,
             ),
             writer: Writer::default(),
+            staging: Staging::default(),
             latest_send: LatestSend { partition: spec.partition, ..LatestSend::default() },
             partition_count: 0,
             next_samples: BTreeMap::new(),

@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::copying::read_back::ReadBack;
-use super::copying::{bad_record, send};
+use super::copying::{bad_record, send, staging};
 use super::event::MirrorEvent;
 use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
@@ -631,6 +631,7 @@ impl Feed {
                 bad_record::apply_letter_progress(parts, ctx, progress).map_continue(drop)
             }
             (RequestPurpose::Send, reply) => send::handle_reply(parts, ctx, reply),
+            (RequestPurpose::Staging, reply) => staging::handle_reply(parts, ctx, conn, reply),
             (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
                 poller.handle_poll(parts, ctx, polled)
             }

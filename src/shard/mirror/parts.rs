@@ -311,8 +311,7 @@ impl MirrorFeedComponents {
         limit: u64,
     ) {
         if purpose == RequestPurpose::Send {
-            let is_second = std::mem::replace(&mut self.is_sending, true);
-            assert!(!is_second || Sabotage::WindowOfTwo.is_on(), "I2: two sends in flight");
+            self.record_send();
         }
         if purpose == RequestPurpose::Poll
             && self.config.plan.verify_checksums
@@ -323,6 +322,12 @@ impl MirrorFeedComponents {
         let waiter = self.begin_request(purpose);
         self.latest_request_ticket =
             ctx.conns.send_request(conn, request, limit, waiter, ctx.outputs);
+    }
+
+    /// Records that a complete send is leaving.
+    pub fn record_send(&mut self) {
+        let is_second = std::mem::replace(&mut self.is_sending, true);
+        assert!(!is_second || Sabotage::WindowOfTwo.is_on(), "I2: two sends in flight");
     }
 
     /// Counts a request as in flight, and returns the recipient of its reply.
@@ -420,6 +425,7 @@ impl MirrorFeedComponents {
 
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
     pub fn abandon_requests(&mut self, ctx: &mut Ctx<'_>) {
+        self.destination.staging.stop(self.config.id, ctx);
         self.request_generation += 1;
         self.buffers.is_release_pending = true;
         self.release_abandoned_memory(ctx);

@@ -5,8 +5,10 @@
 //! goes down is dialled again after a back-off, for as long as it is wanted:
 //!
 //! A feed *uses* a slot for its polls or its sends, and *visits* one to ask another node a
-//! question. A *pooled* slot serves polls that read ahead, and stays open for a while when no feed
-//! needs it. Any other slot is closed, and may later be reused for another node.
+//! question. A *pooled* slot serves polls that read ahead or staged sends, and stays open for a
+//! while when no feed needs it. Any other slot is closed, and may later be reused for another node.
+
+mod staging;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -141,6 +143,8 @@ pub struct Slot {
     pub(crate) pacing_path: PathId,
     /// The round-trip time that TCP had measured at the latest large request or reply.
     round_trip: Option<TcpRoundTrip>,
+    has_met_window_limit: bool,
+    latest_staging_feed: Option<FeedId>,
 }
 
 /// What is known of the *roster*, which is the server's list of the nodes in its cluster.
@@ -203,10 +207,8 @@ impl Conns {
     /// Gives a feed temporary use of a slot, for queries to a node other than the one that it polls
     /// or sends to. An existing slot to that node is reused.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let known = self
-            .slots
-            .iter()
-            .position(|slot| slot.matches_options(&options) && slot.should_stay_open());
+        let is_shared = |slot: &Slot| slot.should_stay_open() && slot.staging_feed().is_none();
+        let known = self.slots.iter().position(|it| it.matches_options(&options) && is_shared(it));
         let index = known.unwrap_or_else(|| self.find_or_add_vacant_slot(&options, now, backoff));
         let visitors = &mut self.slots[index].visitors;
         if !visitors.contains(&options.feed) {
@@ -815,6 +817,8 @@ impl Slot {
             capabilities: Capabilities::default(),
             pacing_path: path,
             round_trip: None,
+            has_met_window_limit: false,
+            latest_staging_feed: None,
         }
     }
 

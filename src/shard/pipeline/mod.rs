@@ -429,6 +429,7 @@ impl Pipeline {
                 self.conns.handle_unreachable_primary(ticket, cause)
             }
             ConnEvent::RoundTrip(conn, time) => self.conns.set_round_trip(conn, time),
+            ConnEvent::WindowLimit(conn) => self.conns.handle_window_limit(conn),
             ConnEvent::Waited(id, waited) => {
                 self.with_idle_topic_watches(now, out, |watches, cx| {
                     watches.long_polls.handle_reply(cx, id, waited)

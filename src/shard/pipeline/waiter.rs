@@ -61,6 +61,8 @@ pub(crate) enum RequestPurpose {
     Poll,
     /// To write a mirror's messages to the destination.
     Send,
+    /// To stage a mirror's send, until that is completed, or to check a connection for staging.
+    Staging,
     /// To write a routed feed's messages from one partition queue.
     RoutedSend(QueueId),
     /// To look up or create a routed feed's destination topic, or to read messages back from it.

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use super::bad_record::{BadRecordCause, BadRecords};
 use super::read_back::AckedSample;
+use super::staging;
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_client::event::Failure;
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::{Batch, Reply, Request, SendTo, ServerError};
+use crate::iggy_wire::{Batch, Relay, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::reader::RESERVE_LEAST;
 use crate::pacing::is_bulk;
 use crate::sabotage::Sabotage;
@@ -38,16 +39,25 @@ pub(crate) fn is_making_progress(parts: &MirrorFeedComponents, now: Millis) -> b
             && !parts.destination.is_in_outage())
 }
 
-/// Sends the next batch, if there is one and none is in flight.
+/// Sends the next batch if none is in flight, and stages a later one.
 pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
     if ctx.commit_lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
         return Continue(());
     }
-    match parts.destination.writer().next_upstream() {
-        Some(next) => check_batch_at_position(&parts.checkpoint, next)?,
-        None if Sabotage::WindowOfTwo.is_on() => {}
-        None => return Continue(()),
+    if let Some(next) = parts.destination.writer().next_upstream() {
+        check_batch_at_position(&parts.checkpoint, next)?;
+        if !staging::complete_next(parts, ctx) {
+            send_next(parts, ctx)?;
+        }
+    } else if Sabotage::WindowOfTwo.is_on() {
+        send_next(parts, ctx)?;
     }
+    staging::turn(parts, ctx);
+    Continue(())
+}
+
+/// Sends the next batch over the feed's own connection, as far as pacing allows.
+fn send_next(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
     if has_large_distant_backlog(parts, ctx) {
         parts.destination.leader_mut().claim_conn_for_backlog(ctx)?;
     }
@@ -61,21 +71,13 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         return Continue(());
     }
     let allowance = ctx.conns.paced_paths.max_request_bytes(path, 1);
-    let name = &parts.config.topic.downstream;
-    let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
+    let overhead = frame_overhead(parts);
     let now = ctx.now.mono;
-    // A poll's reply may be slightly larger than the wanted size of a send. The margin avoids a
-    // second send for the excess.
-    let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
     // A record that is larger than pacing allows is split only while the link is fully used.
     // Otherwise it is relayed as the producer wrote it.
     let is_saturated = ctx.conns.paced_paths.is_path_saturated(path);
     let cut_at = if is_saturated { allowance as usize } else { usize::MAX };
-    let limits = SendLimits {
-        bytes: cut_at.min(ctx.send_limit.poll(now) - overhead),
-        merged: size.min(allowance).min(parts.config.plan.max_batch_bytes.into()) as usize,
-        is_far: true,
-    };
+    let limits = send_limits(parts, ctx, allowance, cut_at);
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
     let writer = parts.destination.writer_mut();
     // Now and then a send has only one message, to measure the network delay. That is not done
@@ -95,10 +97,10 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
             let count = record.count();
             let acked_at = *ctx.source_last_acked_at;
             let partition = parts.destination.begin_send(&parts.config, frame_len, count, acked_at);
-            let (stream, topic) = (name.stream.clone(), name.topic.clone());
-            let send = Request::Send { stream, topic, to: SendTo::Partition(partition), record };
+            let send = send_request(parts, partition, record);
             parts.request(ctx, send, RequestPurpose::Send, RESERVE_LEAST);
             parts.begin_paced_transfer(ctx, path, frame_len as u64, allowance);
+            staging::handle_send(parts, ctx);
         }
         Err(offset) => {
             ctx.request_turn_at(Some(now));
@@ -106,6 +108,39 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         }
     }
     Continue(())
+}
+
+/// The bytes of a send's frame apart from its batch.
+pub(super) fn frame_overhead(parts: &MirrorFeedComponents) -> usize {
+    let name = &parts.config.topic.downstream;
+    send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0)
+}
+
+/// The limits of a send that merges records up to `allowance`, and splits a record at `cut_at`.
+pub(super) fn send_limits(
+    parts: &MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    allowance: u64,
+    cut_at: usize,
+) -> SendLimits {
+    // A poll's reply may be slightly larger than the wanted size of a send. The margin avoids a
+    // second send for the excess.
+    let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
+    SendLimits {
+        bytes: cut_at.min(ctx.send_limit.poll(ctx.now.mono) - frame_overhead(parts)),
+        merged: size.min(allowance).min(parts.config.plan.max_batch_bytes.into()) as usize,
+        is_far: true,
+    }
+}
+
+pub(super) fn send_request(parts: &MirrorFeedComponents, partition: u32, record: Relay) -> Request {
+    let name = parts.config.topic.downstream.clone();
+    Request::Send {
+        stream: name.stream,
+        topic: name.topic,
+        to: SendTo::Partition(partition),
+        record,
+    }
 }
 
 fn reject_oversize_message(
@@ -151,6 +186,8 @@ pub(crate) fn handle_reply(
     ctx: &mut Ctx<'_>,
     reply: Result<Reply, Failure>,
 ) -> Flow {
+    // An ack at an unexpected offset leaves the copy phase, which ends staging too.
+    staging::handle_outcome(parts, ctx, matches!(reply, Ok(Reply::Sent { .. })));
     match reply {
         Ok(Reply::Sent { base_offset }) => handle_ack(parts, ctx, base_offset),
         Err(Failure::Refused(code)) => handle_refusal(parts, ctx, code),

@@ -11,7 +11,7 @@ pub(super) mod kept_copy;
 pub(super) mod leader_discovery;
 pub(super) mod locate;
 mod new_topic;
-mod overlap;
+pub(super) mod overlap;
 pub(super) mod poison;
 pub(super) mod purge;
 pub(super) mod query_failure;

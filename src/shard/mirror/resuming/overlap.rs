@@ -82,6 +82,13 @@ pub(crate) struct OverlapCheck {
     recheck: Recheck,
 }
 
+/// Whether [`OverlapCheck::check_queue`] must see the queued messages before they are sent.
+pub(crate) fn watches_queue(parts: &MirrorFeedComponents) -> bool {
+    parts.upstream.history().follows_changes()
+        && parts.checkpoint.position() <= MAX_MESSAGES_BEFORE_REFILL
+        && parts.checkpoint.state_entry().epoch > 0
+}
+
 impl OverlapCheck {
     /// Returns the first poll for a new copy, unless that cannot repeat anything.
     pub fn begin(&mut self, copy: &CopyState<'_>, destination_end: u64) -> Option<PartitionQuery> {
@@ -93,12 +100,9 @@ impl OverlapCheck {
 
     /// Leaves the copy phase if the next queued messages may be old ones.
     pub fn check_queue(&mut self, parts: &MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
+        let MirrorFeedComponents { destination, checkpoint, .. } = parts;
         let position = checkpoint.position();
-        let is_watched = upstream.history().follows_changes()
-            && position <= MAX_MESSAGES_BEFORE_REFILL
-            && checkpoint.state_entry().epoch > 0
-            && !destination.writer().is_waiting();
+        let is_watched = watches_queue(parts) && !destination.writer().is_waiting();
         let Some(next) = is_watched.then(|| destination.writer().first_queued_message()).flatten()
         else {
             return Continue(());
