@@ -32,5 +32,5 @@ fn a_staged_send_that_is_completed_too_early_is_caught() {
     choose(Some(Sabotage::StagedSendCompletedEarly));
     let mut seeds = (0..24).filter(|seed| may_stage(*seed));
     let why = seeds.find_map(|seed| seeds::quietly(|| run_with_narrow_windows(seed)).err());
-    assert!(why.as_ref().is_some_and(|why| why.starts_with('I')), "{why:?}");
+    assert!(why.as_ref().is_some_and(|why| matches!(why.get(..3), Some("I1:" | "I2:"))), "{why:?}");
 }

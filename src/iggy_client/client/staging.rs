@@ -17,7 +17,7 @@ pub(super) enum LastByte {
     /// That of the next request is to be withheld.
     ToWithhold,
     /// This output writes it.
-    Withheld(ClientOutput),
+    Withheld(Box<ClientOutput>),
 }
 
 impl LastByte {
@@ -32,7 +32,7 @@ impl LastByte {
             LastByte::Written => {}
             LastByte::ToWithhold => {
                 let frame = split_off_last_byte(&mut frame)?;
-                *self = LastByte::Withheld(ClientOutput::Write { socket, number, frame });
+                *self = LastByte::Withheld(ClientOutput::Write { socket, number, frame }.into());
             }
             LastByte::Withheld(_) => return None,
         }
@@ -67,7 +67,7 @@ impl Client {
         if let ClientPhase::Direct(_) = self.phase
             && let LastByte::Withheld(write) = std::mem::take(&mut self.socket_pool.last_byte)
         {
-            self.socket_pool.outputs.push_back(write);
+            self.socket_pool.outputs.push_back(*write);
         }
     }
 }
