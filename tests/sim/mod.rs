@@ -48,6 +48,7 @@ mod scenario;
 mod seeds;
 mod shadow;
 mod sightings;
+mod staging;
 mod story;
 mod surveys;
 mod webhooks;
