@@ -50,6 +50,7 @@ use self::dead_letters::WaitingLetters;
 use self::group::{GroupTask, PublishGroup};
 use self::losses::LocalLedgers;
 use self::mirror::discovery::Destinations;
+use self::mirror::links::MirrorLinks;
 use self::mirror::{provision, topic_watch};
 use self::node_findings::NodeFindings;
 use self::oversize_permit::OversizePermit;
@@ -200,6 +201,7 @@ pub(crate) fn run(
             shards,
             group,
             clusters: Clusters::default(),
+            links: MirrorLinks::default(),
             node_findings: RefCell::default(),
             mirrors: RefCell::default(),
             destinations: RefCell::new(Destinations::new(config, files)),
@@ -280,6 +282,7 @@ struct Control {
     /// `None` without `[coordination]`.
     group: Option<GroupTask>,
     clusters: Clusters,
+    links: MirrorLinks,
     node_findings: RefCell<NodeFindings>,
     mirrors: RefCell<Vec<Rc<provision::task::MirrorTask>>>,
     destinations: RefCell<Destinations>,

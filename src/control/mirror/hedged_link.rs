@@ -1,4 +1,4 @@
-//! Repeats an overdue request of a mirror's watcher on a second connection, and takes the first
+//! Repeats an overdue request of a cluster's watcher on a second connection, and takes the first
 //! reply.
 //!
 //! A listing of a hundred topics leaves the server as one burst of 24 packets. If the queue of a

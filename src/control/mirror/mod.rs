@@ -1,7 +1,7 @@
 //! What the control thread does for a mirror, apart from moving its messages.
 //!
 //! [`discovery`] and [`provision`] find and create topics, [`offsets`] and [`readiness`] prepare
-//! the destination for clients, and [`backlog`] measures the lag.
+//! the destination for clients, and [`backlog`] measures the lag. All use the same [`links`].
 
 pub(crate) mod backlog;
 pub(crate) mod bandwidth;
@@ -11,6 +11,7 @@ mod dropped;
 pub(crate) mod feeds;
 pub(crate) mod hedged_link;
 pub(crate) mod held_topics;
+pub(crate) mod links;
 pub(crate) mod offsets;
 pub(crate) mod partition_search;
 pub(crate) mod provision;

@@ -30,7 +30,7 @@ impl PartitionSearch {
     /// Records that the watcher has reported every change that is older than `age`.
     pub fn handle_watched(&mut self, now: Millis, age: Duration) {
         if self.found_at > self.unfound_at {
-            self.watched_at = Some(now.before(age));
+            self.watched_at = self.watched_at.max(Some(now.before(age)));
         }
     }
 

@@ -242,6 +242,12 @@ impl AdminClient {
         AdminClient { link, ..AdminClient::new(plan, resolver) }
     }
 
+    /// Creates another client on the same main connection, which [`ClusterAdmin::close`] ends for
+    /// both.
+    pub fn share(&self) -> AdminClient {
+        AdminClient { link: self.link.clone(), ..AdminClient::new(&self.plan, &self.resolver) }
+    }
+
     /// Makes every call fail for this reason, or with `None` lets the calls through again.
     pub fn set_outage(&self, why: Option<String>) {
         self.outage.replace(why);

@@ -38,6 +38,7 @@ mod remote;
 mod retention;
 mod saved_stops;
 mod secrets;
+mod sharing;
 mod sites;
 mod start;
 mod state;

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use self::estimate::{BacklogHistory, FeedSample, OldestMessage, Retention, mean};
 use self::unstarted::UnstartedBacklogs;
+use super::links::ClusterLinks;
 use super::provision::Unstarted;
 use crate::batch::{FeedId, TopicName};
 use crate::iggy_client::event::{CallError, Failure};
-use crate::iggy_client::link::SharedLink;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::pipeline::conns::topic_lookup_request;
 use crate::status::failover::FailoverLoss;
@@ -218,7 +218,7 @@ fn oldest_of(position: u64, answer: Result<Reply, CallError>) -> Option<OldestMe
 /// Sends one due request, so that provisioning gets every other turn. Returns whether more are due.
 pub(in crate::control) async fn measure(
     backlogs: &RefCell<Backlogs>,
-    upstream: &SharedLink,
+    upstream: &ClusterLinks,
     now: Millis,
 ) -> bool {
     let Some(probe) = backlogs.borrow_mut().poll_probe(now) else { return false };
@@ -232,7 +232,11 @@ pub(in crate::control) async fn measure(
             count: 1,
         },
     };
-    let answer = upstream.call_within(&request, REPLY_LIMIT).await;
+    let client = match probe {
+        BacklogProbe::Topic(_) => &upstream.main,
+        BacklogProbe::Oldest { .. } => upstream.for_messages(),
+    };
+    let answer = client.link().call_within(&request, REPLY_LIMIT).await;
     let mut backlogs = backlogs.borrow_mut();
     if matches!(answer, Err(CallError::Unreachable(_))) {
         // The feeds and the provisioner report the cause.

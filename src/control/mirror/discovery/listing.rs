@@ -7,18 +7,21 @@
 //! again on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
 
 use super::server_run::ServerRun;
+use super::shared::SharedListings;
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
 use crate::iggy_client::admin::{AdminError, AdminErrorCause, ClusterAdmin, each_side_by_side};
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
+use crate::iggy_wire::{Reply, ServerError, StreamInfo, TopicInfo};
 use crate::statefile::departures::SeenTopics;
 use crate::status::reason::{self, Reason};
+use crate::time::Millis;
 
 /// How many of the streams that look unchanged one pass lists, those with the oldest list first.
 const UNCHANGED_PER_PASS: usize = 16;
@@ -37,6 +40,9 @@ pub(crate) struct TopicListing {
     server: Option<ServerRun>,
     /// The topics of the streams that the next pass need not list.
     listed: BTreeMap<Arc<str>, Vec<TopicInfo>>,
+    pub(super) shared: Rc<SharedListings>,
+    /// The tick of the current pass, if it may use the `shared` lists.
+    pub(super) tick: Option<Millis>,
     /// What upstream has refused to list in the current pass.
     pub(super) problems: Vec<ListingProblem>,
     /// The grant whose lack is the first of `problems`.
@@ -136,7 +142,8 @@ impl TopicListing {
             named_streams(&self.selection).into_iter().map(Arc::from).collect();
         if self.selection.patterns.iter().any(|include| include.pattern.stream.literal().is_none())
         {
-            match upstream.call(&Request::Streams).await {
+            let answer = self.shared.list(upstream, self.tick, None).await;
+            match answer {
                 Ok(Reply::Streams(streams)) => {
                     due.extend(self.handle_streams(&streams, upstream.connection()));
                 }
@@ -149,7 +156,7 @@ impl TopicListing {
             {
                 return Ok((topics.clone(), connection));
             }
-            match upstream.call(&Request::Topics { stream: stream.clone() }).await? {
+            match self.shared.list(upstream, self.tick, Some(stream.clone())).await? {
                 Reply::Topics(topics) => Ok((topics, upstream.connection())),
                 _ => Err(unexpected()),
             }

@@ -17,15 +17,19 @@
 mod destinations;
 mod listing;
 mod server_run;
+mod shared;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use self::destinations::{Destinations, is_same_cluster};
 use self::listing::ListingProblem;
 pub(crate) use self::listing::{ListedTopic, ListingResult, TopicListing};
+pub(crate) use self::shared::SharedListings;
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
 use crate::config::exclusions::advice_for_unmatched;
@@ -44,6 +48,8 @@ use crate::time::{Millis, Now, UnixMicros};
 const MAX_NAME: usize = 255;
 /// The most refused topics and failed lists that status names.
 const MAX_FINDINGS: usize = 100;
+/// A pass that begins this long after its tick, as after a pause, makes its own requests.
+const MAX_TICK_AGE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Discovery {
     plan: Arc<MirrorPlan>,
@@ -62,6 +68,10 @@ pub(crate) struct Discovery {
     changed_streams: BTreeSet<Arc<str>>,
     refused: Vec<Refusal>,
     due: Millis,
+    /// `None` if no other mirror reads from the cluster.
+    pub shared: Option<Rc<SharedListings>>,
+    /// When the next pass is due together with those of the other mirrors, unless it is hurried.
+    tick: Option<Millis>,
     backoff: Backoff,
     rng: fastrand::Rng,
     /// The host is refreshing a copy of the listing.
@@ -136,6 +146,8 @@ impl Discovery {
             changed_streams: BTreeSet::new(),
             refused: Vec::new(),
             due: now.mono,
+            shared: None,
+            tick: None,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
             rng: fastrand::Rng::with_seed(seed),
             is_listing: false,
@@ -178,6 +190,7 @@ impl Discovery {
     /// Makes the next pass due now.
     pub fn hurry(&mut self, now: Now) {
         self.due = now.mono;
+        self.tick = None;
     }
 
     /// Starts the `reset_grace` of a topic that a feed has found missing, unless it has begun. A
@@ -197,9 +210,14 @@ impl Discovery {
         }
         self.is_listing = true;
         // Only a call of `hurry` during the listing sets it again.
-        self.due = Millis::NEVER;
-        self.began_at.get_or_insert(now);
+        let due = std::mem::replace(&mut self.due, Millis::NEVER);
+        let tick = self.tick.take().filter(|at| *at == due && now.mono.since(due) < MAX_TICK_AGE);
+        // Another mirror may have requested the lists as early as the tick.
+        self.began_at
+            .get_or_insert(tick.map_or(now, |at| Now { mono: at, wall: now.wall_time_of(at) }));
         let mut listing = self.listing.clone();
+        listing.shared = self.shared.clone().unwrap_or_default();
+        listing.tick = tick;
         for stream in std::mem::take(&mut self.changed_streams) {
             listing.mark_changed(&stream);
         }
@@ -259,7 +277,10 @@ impl Discovery {
         }
         self.backoff.reset();
         self.failure = None;
-        self.due = self.due.min(now.mono + self.plan.discovery_interval);
+        let interval = self.plan.discovery_interval;
+        let next_tick = (now.mono.0 + 1).checked_next_multiple_of(interval.as_millis() as u64);
+        self.tick = next_tick.filter(|_| self.shared.is_some()).map(Millis);
+        self.due = self.due.min(self.tick.unwrap_or(now.mono + interval));
     }
 
     /// The changes of a pass, once after its end.

@@ -342,7 +342,7 @@ impl ClusterAdmin for Connected {
         self.0.borrow_mut().answer(request)
     }
 
-    async fn sleep(&self, _: std::time::Duration) {}
+    async fn sleep(&self, _: Duration) {}
 
     async fn close(&self) {}
 

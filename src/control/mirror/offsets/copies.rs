@@ -14,7 +14,7 @@ use crate::status::report::{FeedMap, FeedReport};
 pub(crate) struct Copies(BTreeMap<TopicPlan, BTreeMap<u32, Option<CopiedPartition>>>);
 
 /// One partition at one moment. Everything below `position` is acked.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CopiedPartition {
     pub epoch: u64,
     pub position: u64,

@@ -3,7 +3,7 @@
 //! A [`OffsetSyncPass`] visits every topic once. It reads each group's offsets upstream, translates
 //! them through the offset maps ([`copies`]), and advances the destination's group where that is
 //! needed and allowed ([`group`]). [`OffsetSyncRounds`] keeps the results of the passes that
-//! [`task`] repeats in the daemon.
+//! [`task`] repeats in the daemon, which leave out the [`quiet`] topics.
 //!
 //! A pass advances a group only if its [`receipts`] show that nobody else has written it. Under
 //! `on_history_changed = "follow"` it also rewinds and deletes such groups ([`follow`]).
@@ -14,6 +14,7 @@ mod copies;
 mod follow;
 mod group;
 mod pass;
+mod quiet;
 mod receipts;
 mod report;
 mod rounds;
@@ -36,7 +37,7 @@ use crate::iggy_wire::management::Consumer;
 
 /// Makes one pass, for a command. The caller closes the connections.
 pub(crate) async fn sync_once(scope: &SyncScope<'_, impl ClusterAdmin>, rules: &Rules) -> Report {
-    OffsetSyncPass::new(scope, rules, &PassMemory::default()).run().await
+    OffsetSyncPass::new(scope, rules, &PassMemory::default()).run(0, false).await
 }
 
 /// What a pass may do, and which consumers it knows besides the groups.

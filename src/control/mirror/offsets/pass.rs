@@ -9,13 +9,16 @@
 //! take about 15 round trips to upstream.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use iggy_binary_protocol::WireDecode;
+use iggy_binary_protocol::responses::system::get_stats::StatsResponse;
 use tokio::sync::Semaphore;
 
 use super::Rules;
 use super::copies::Copies;
+use super::quiet::{QuietTopic, TOPICS_PER_ROUND};
 use super::report::{Report, describe};
 use super::topic::TopicSync;
 use crate::batch::TopicName;
@@ -24,7 +27,7 @@ use crate::control::mirror::provision::Side;
 use crate::iggy_client::admin::{
     AdminError, AdminErrorCause, ClusterAdmin, MAX_IN_FLIGHT, side_by_side,
 };
-use crate::iggy_wire::{Request, ServerError};
+use crate::iggy_wire::{Reply, Request, ServerError};
 
 /// The refusals that mean that there is no such group.
 const NO_SUCH_GROUP: [u32; 2] = [5000, 5003];
@@ -44,10 +47,11 @@ pub(crate) struct SyncScope<'a, A> {
 /// What a pass leaves to the next one.
 #[derive(Default)]
 pub(super) struct PassMemory {
-    /// The topics without consumers, about which the destination had nothing to report.
-    pub plain: RefCell<BTreeSet<TopicPlan>>,
+    quiet: RefCell<BTreeMap<TopicPlan, QuietTopic>>,
+    /// The number of groups in the whole upstream cluster, before the pass has listed any.
+    group_count: Cell<Option<u32>>,
     /// The groups to leave. On 0.10 a membership outlives connections, so only an answer ends it.
-    joined: RefCell<BTreeSet<JoinedGroup>>,
+    pub joined: RefCell<BTreeSet<JoinedGroup>>,
 }
 
 /// A group at the destination that may count this session as a member.
@@ -91,27 +95,48 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
         }
     }
 
-    pub async fn run(self) -> Report {
+    /// Makes a pass of the daemon. If upstream has as many groups as at the previous one, the quiet
+    /// topics cost no request.
+    pub async fn run_round(self, round: usize) -> Report {
+        let count = self.count_groups().await;
+        let has_same_groups = self.memory.group_count.replace(count) == count && count.is_some();
+        self.run(round, has_same_groups).await
+    }
+
+    /// `None` if the user may not read upstream's statistics, or if a few topics are listed anyway.
+    async fn count_groups(&self) -> Option<u32> {
+        if self.scope.copies.borrow().topics().count() <= TOPICS_PER_ROUND {
+            return None;
+        }
+        let reply = self.request(self.scope.upstream.call(&Request::Stats)).await;
+        let Ok(Reply::QueryBody(statistics)) = reply else { return None };
+        Some(StatsResponse::decode_from(&statistics).ok()?.consumer_groups_count)
+    }
+
+    pub async fn run(self, round: usize, has_same_groups: bool) -> Report {
         let left_over = self.memory.joined.borrow().clone();
         side_by_side(&left_over, async |membership| self.leave(membership).await).await;
         let topics: Vec<TopicPlan> = self.scope.copies.borrow().topics().cloned().collect();
+        let mut earlier = self.memory.quiet.take();
+        let syncs = topics.iter().zip(round..).map(|(topic, turn)| {
+            let sync = TopicSync::new(&self, topic);
+            let may_rest = |it: &QuietTopic| it.may_rest(&sync.partitions, turn, topics.len());
+            let quiet = earlier.remove(topic).filter(may_rest);
+            (topic, sync, quiet)
+        });
+        let parts = side_by_side(syncs, async |(topic, sync, quiet)| {
+            let (report, quiet) = sync.run(quiet, has_same_groups).await;
+            self.memory.quiet.borrow_mut().extend(quiet.map(|it| (topic.clone(), it)));
+            report
+        });
         let mut report = Report::default();
-        for part in side_by_side(&topics, async |topic| self.sync_topic(topic).await).await {
+        for part in parts.await {
             report.extend(part);
         }
         if !self.memory.joined.borrow().is_empty() {
             self.scope.destination.close().await;
         }
         report.problems.extend(self.problem.into_inner());
-        report
-    }
-
-    async fn sync_topic(&self, topic: &TopicPlan) -> Report {
-        let was_plain = self.memory.plain.borrow_mut().remove(topic);
-        let (report, is_plain) = TopicSync::new(self, topic).run(was_plain).await;
-        if is_plain {
-            self.memory.plain.borrow_mut().insert(topic.clone());
-        }
         report
     }
 

@@ -183,6 +183,16 @@ impl Report {
         self.unexamined.extend(other.unexamined);
     }
 
+    /// Whether everything was compared, and nothing had to be changed or reported.
+    pub(super) fn has_no_news(&self) -> bool {
+        let is_unchanged = |it: &GroupReport| {
+            it.outcome == OffsetSyncOutcome::Synced && it.moves.is_empty() && it.unread_missing == 0
+        };
+        let findings =
+            self.orphans.len() + self.skips.len() + self.wider.len() + self.dropped.len();
+        findings == 0 && self.unexamined.is_empty() && self.groups.iter().all(is_unchanged)
+    }
+
     /// Keeps what an `earlier` pass has found in the topics that this one could not examine.
     pub(super) fn carry_over(&mut self, earlier: Report) {
         for known in earlier.groups {

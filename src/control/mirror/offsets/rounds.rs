@@ -10,9 +10,6 @@ use crate::status::readiness::{CutoverConcern, RepeatedCheck};
 use crate::status::{Condition, condition, reason};
 use crate::time::Now;
 
-/// Every so many rounds the destination is asked about the topics without consumers too.
-const FULL_ROUND: u64 = 6;
-
 pub(crate) struct OffsetSyncRounds {
     rules: Rules,
     memory: PassMemory,
@@ -47,6 +44,11 @@ impl OffsetSyncRounds {
         self.results.borrow().condition.clone()
     }
 
+    /// Whether a round has joined a group at the destination and not left it.
+    pub fn has_memberships(&self) -> bool {
+        !self.memory.joined.borrow().is_empty()
+    }
+
     /// Makes one round, and returns the new entries of the readiness report. Rounds must not
     /// overlap.
     pub async fn run(
@@ -54,9 +56,6 @@ impl OffsetSyncRounds {
         scope: &SyncScope<'_, impl ClusterAdmin>,
         now: impl Fn() -> Now,
     ) -> Vec<CutoverConcern> {
-        if self.figures().rounds.is_multiple_of(FULL_ROUND) {
-            self.memory.plain.borrow_mut().clear();
-        }
         // A pass that was cancelled for a moment has a partial report, so it stays cancelled.
         let is_cut = std::cell::Cell::new(false);
         let is_cancelled = &|| {
@@ -64,7 +63,8 @@ impl OffsetSyncRounds {
             is_cut.get()
         };
         let scope = SyncScope { is_cancelled, ..*scope };
-        let report = OffsetSyncPass::new(&scope, &self.rules, &self.memory).run().await;
+        let pass = OffsetSyncPass::new(&scope, &self.rules, &self.memory);
+        let report = pass.run_round(self.figures().rounds as usize).await;
         let mut results = self.results.borrow_mut();
         results.figures.rounds += 1;
         let stored = report.groups.iter().map(|group| group.moves.len() as u64);

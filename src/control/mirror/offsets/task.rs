@@ -1,7 +1,6 @@
 //! The daemon's task that repeats the offset sync of one mirror.
 
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::cell::RefCell;
 use std::time::Duration;
 
 use super::{Copies, OffsetSyncRounds, Rules, SyncScope};
@@ -22,8 +21,6 @@ pub(in crate::control) struct OffsetSync {
     rounds: OffsetSyncRounds,
     /// The time from the end of a round to the start of the next.
     interval: Duration,
-    /// The task has sessions to log out before the process ends.
-    pub needs_logout: Cell<bool>,
 }
 
 impl OffsetSync {
@@ -36,7 +33,6 @@ impl OffsetSync {
             copies: RefCell::default(),
             rounds: OffsetSyncRounds::new(rules),
             interval: plan.sync_consumer_offsets?,
-            needs_logout: Cell::new(false),
         })
     }
 
@@ -73,10 +69,13 @@ impl OffsetSync {
 }
 
 /// Runs rounds until the source is ending, if it syncs offsets.
-pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provision::task::MirrorTask>) {
+pub(in crate::control) async fn run(
+    control: &Control,
+    source: &provision::task::MirrorTask,
+    clients: [AdminClient; 2],
+) {
     let Some(sync) = &source.offsets else { return };
-    let upstream = &AdminClient::new(&source.plan.from, &control.resolver);
-    let destination = &AdminClient::new(&source.plan.to, &control.resolver);
+    let [upstream, destination] = &clients;
     let is_cancelled = &|| source.ending.is_set() || source.is_paused();
     let scope = SyncScope { upstream, destination, copies: &sync.copies, is_cancelled };
     while !source.ending.is_set() {
@@ -85,16 +84,13 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provision::
             continue;
         }
         upstream.set_outage(control.clusters.missing_majority(upstream.key()));
-        // The round may open a session before it returns.
-        sync.needs_logout.set(true);
         let round = sync.rounds.run(&scope, || control.clock.now());
-        // If the round is dropped, its memberships end with the connection.
         let news = source.ending.unless(provision::task::REPLY_GRACE, round).await;
-        sync.needs_logout.set(upstream.needs_logout() || destination.needs_logout());
         readiness::task::log(&source.plan.key, news.unwrap_or_default());
         source.ending.wait(sync.next_pause()).await;
     }
-    destination.close().await;
-    upstream.close().await;
-    sync.needs_logout.set(false);
+    // The memberships of a dropped round end with the connection. Other mirrors then dial again.
+    if sync.rounds.has_memberships() {
+        destination.close().await;
+    }
 }

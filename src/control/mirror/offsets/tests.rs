@@ -17,6 +17,7 @@ use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::time::Now;
 
 mod following;
+mod quiet;
 
 type Ending = Result<Reply, CallError>;
 
@@ -106,6 +107,7 @@ struct Group {
 struct Servers {
     groups: [BTreeMap<String, Group>; 2],
     is_replaced: [bool; 2],
+    shows_statistics: bool,
     calls: Vec<(Side, Request)>,
 }
 
@@ -136,6 +138,10 @@ impl Servers {
             Request::Groups { .. } => {
                 return Ok(Reply::Groups(self.groups[side as usize].iter().map(info).collect()));
             }
+            Request::Stats if self.shows_statistics => {
+                return Ok(quiet::statistics(self.groups[side as usize].len() as u32));
+            }
+            Request::Stats => return refused(41),
             Request::Offset { .. } => return Ok(Reply::Offset(self.g(side).offset)),
             Request::Topic { .. } => {
                 let created_at = 1 + u64::from(self.is_replaced[side as usize]);
@@ -371,12 +377,17 @@ fn an_outage_or_a_stopped_feed_keeps_the_known_obstacles() {
 }
 
 #[test]
-fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
+fn a_topic_without_consumers_is_compared_with_the_destination_once_in_six_rounds() {
     let mut servers = Servers::default();
     let rounds = rounds();
-    let many = copies(100, 10);
-    (0..2).for_each(|_| servers.round(&rounds, &many, usize::MAX));
-    assert!(servers.calls.len() == 100 && servers.calls.iter().all(|it| it.0 == Side::Upstream));
+    let few = copies(16, 10);
+    servers.round(&rounds, &few, usize::MAX);
+    let mut calls = [0, 0];
+    for _ in 0..6 {
+        servers.round(&rounds, &few, usize::MAX);
+        servers.calls.iter().for_each(|(side, _)| calls[*side as usize] += 1);
+    }
+    assert_eq!(calls, [16 * (6 + 1), 16 * 2]);
     servers.g(Side::Downstream).offset = Some(12);
     (0..6).for_each(|_| servers.round(&rounds, &copies(1, 10), usize::MAX));
     assert_eq!(rounds.checked().report().warnings[0].kind, "group_only_at_destination");

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::copies::{CopiedPartition, Translated};
 use super::group::{GroupSync, IfAhead, WantedOffset};
 use super::pass::{OffsetSyncPass, PassInterruption};
+use super::quiet::QuietTopic;
 use super::receipts::{self, Receipts};
 use super::report::{GroupReport, OffsetSyncOutcome, Report, Skip, WiderCopy, describe};
 use crate::batch::TopicName;
@@ -58,11 +59,9 @@ pub(super) struct TopicSync<'a, A> {
     pass: &'a OffsetSyncPass<'a, A>,
     topic: &'a TopicPlan,
     /// Each is of the epoch that it had before any offset was read.
-    partitions: Vec<(u32, Option<CopiedPartition>)>,
+    pub partitions: Vec<(u32, Option<CopiedPartition>)>,
     groups: Vec<UpstreamGroup>,
     upstream_groups: BTreeSet<String>,
-    /// The destination has shown the topic.
-    has_seen_destination: bool,
     report: Report,
 }
 
@@ -74,16 +73,41 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             partitions: pass.scope.copies.borrow().partitions(topic),
             groups: Vec::new(),
             upstream_groups: BTreeSet::new(),
-            has_seen_destination: false,
             report: Report::default(),
         }
     }
 
-    /// Also returns whether the topic is plain: it has no consumers, and the destination is known
-    /// to have nothing to report about it. If it `was_plain` lately, only consumers are a reason to
-    /// ask the destination.
-    pub async fn run(mut self, was_plain: bool) -> (Report, bool) {
-        let synced = self.sync(was_plain).await;
+    /// Also returns what the next pass needs if the topic is quiet. A topic that has been `quiet`
+    /// is compared only if its groups have changed, which `has_same_groups` rules out.
+    pub async fn run(
+        mut self,
+        quiet: Option<QuietTopic>,
+        has_same_groups: bool,
+    ) -> (Report, Option<QuietTopic>) {
+        let quiet = match quiet {
+            Some(quiet) if has_same_groups => return (quiet.report.clone(), Some(quiet)),
+            quiet => quiet,
+        };
+        let synced = match self.list_groups(Side::Upstream).await {
+            Ok(groups) => {
+                self.handle_groups(groups);
+                if let Some(quiet) = quiet.filter(|it| it.upstream_groups == self.upstream_groups) {
+                    return (quiet.report.clone(), Some(quiet));
+                }
+                self.sync().await
+            }
+            // The feeds report a missing topic.
+            Err(TopicStop::Interrupted(_, PassInterruption::Failed(error)))
+                if error.is_not_found() =>
+            {
+                return (self.report, None);
+            }
+            Err(stop) => Err(stop),
+        };
+        self.finish(synced)
+    }
+
+    fn finish(mut self, synced: Result<(), TopicStop>) -> (Report, Option<QuietTopic>) {
         if synced.is_err() {
             self.report.unexamined.insert(self.topic.upstream.clone());
         }
@@ -91,7 +115,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             Ok(()) => OffsetSyncOutcome::Synced,
             Err(TopicStop::GaveUp(outcome)) => outcome,
             Err(TopicStop::Interrupted(_, PassInterruption::PassEnded)) => {
-                return (self.report, false);
+                return (self.report, None);
             }
             Err(TopicStop::Interrupted(side, PassInterruption::Failed(error))) => {
                 let why = describe(&error, side, self.name(side));
@@ -102,38 +126,39 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
                 OffsetSyncOutcome::Failed(why)
             }
         };
+        let has_consumers = self.groups.iter().any(|group| !group.is_orphan);
+        // A rewind is copied under that policy, and only a read of the offsets shows one.
+        let is_at_rest = !(has_consumers && self.pass.rules.follows)
+            && self.groups.iter().all(|group| group.is_orphan || self.has_read_all(group));
         for mut group in std::mem::take(&mut self.groups) {
             group.report.note(outcome.clone());
             self.record(group);
         }
-        let Report { groups, orphans, skips, wider, problems, .. } = &self.report;
-        let is_empty =
-            groups.len() + orphans.len() + skips.len() + wider.len() + problems.len() == 0;
-        let is_whole = self.report.dropped.is_empty();
-        (self.report, is_empty && is_whole && (was_plain || self.has_seen_destination))
+        let quiet = (is_at_rest && self.report.has_no_news()).then(|| QuietTopic {
+            report: self.report.clone(),
+            upstream_groups: self.upstream_groups,
+            consumed: has_consumers.then_some(self.partitions),
+        });
+        (self.report, quiet)
     }
 
-    async fn sync(&mut self, was_plain: bool) -> Result<(), TopicStop> {
-        let groups = match self.list_groups(Side::Upstream).await {
-            // The feeds report a missing topic.
-            Err(TopicStop::Interrupted(_, PassInterruption::Failed(error)))
-                if error.is_not_found() =>
-            {
-                return Ok(());
-            }
-            groups => groups?,
-        };
-        self.handle_groups(groups);
+    fn has_read_all(&self, group: &UpstreamGroup) -> bool {
+        self.partitions.iter().all(|(id, copied)| {
+            let next = group.next.get(id).copied().unwrap_or(0);
+            copied.as_ref().is_some_and(|copied| next >= copied.position)
+        })
+    }
+
+    async fn sync(&mut self) -> Result<(), TopicStop> {
         let has_feeds = !self.partitions.is_empty();
         let is_halted = has_feeds && self.copied().next().is_none();
         self.read_offsets().await?;
-        if is_halted || (was_plain && self.groups.is_empty()) {
+        if is_halted {
             return Err(TopicStop::GaveUp(OffsetSyncOutcome::Behind));
         }
         // The lookups follow the reads, so that those are known to be of the topic that was copied.
         let original = self.identify(Side::Upstream).await?;
         let copy = self.identify(Side::Downstream).await?;
-        self.has_seen_destination = true;
         self.compare_topics(&original, &copy);
         if has_feeds && self.partitions.is_empty() {
             // Upstream has removed all the partitions that this member copies.

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use super::Provisioner;
 use super::topic::{ProvisionStep, ProvisionedTopic};
+use crate::config::TopicPlan;
 use crate::iggy_client::admin::MAX_CALLERS;
 use crate::time::Millis;
 
@@ -12,7 +14,7 @@ use crate::time::Millis;
 const MAX_REQUESTS: usize = MAX_CALLERS / 2;
 /// The most partitions that the creations in flight may have in all. A server creates them one
 /// after another, and a new copy's mark waits behind them, although it has to follow at once.
-const MAX_CREATED_PARTITIONS: u32 = 64;
+pub(crate) const MAX_CREATED_PARTITIONS: u32 = 64;
 /// A topic counts as at least this many partitions, because its creation has a cost of its own.
 const MIN_PARTITIONS: u32 = 4;
 
@@ -30,6 +32,14 @@ pub(super) struct TopicRequest {
     pub due_at: Option<Millis>,
     /// Its share of [`MAX_CREATED_PARTITIONS`].
     pub partitions: u32,
+}
+
+impl Provisioner {
+    /// The share of [`MAX_CREATED_PARTITIONS`] that the topic's request in flight takes.
+    pub(super) fn partitions_in_creation(&self, key: &TopicPlan) -> u32 {
+        let request = self.topics.get(key).and_then(|topic| self.in_flight.0.get(&topic.index));
+        request.map_or(0, |request| request.partitions)
+    }
 }
 
 impl TopicRequests {

@@ -1,5 +1,7 @@
 //! Applies what upstream's listings and the reports of the feeds show to a provisioner's topics.
 
+use std::rc::Rc;
+
 use super::endings::SWEEP_INTERVAL;
 use super::topic::{CLOCK_SLACK, ProvisionStep};
 use super::watched::WatchedReplies;
@@ -7,7 +9,8 @@ use super::{Notice, Output, Provisioner, Side, copies_of};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::mirror::discovery::{
-    Destinations, Discovery, DiscoveryChanges, ListedTopic, ListingResult, TopicListing,
+    Destinations, Discovery, DiscoveryChanges, ListedTopic, ListingResult, SharedListings,
+    TopicListing,
 };
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::v08::CreationTime;
@@ -30,6 +33,13 @@ impl Provisioner {
             listing.use_listed(stream, topics);
         }
         Some(listing)
+    }
+
+    /// Sets the lists that discovery shares with other mirrors, if there are any.
+    pub(super) fn share_listings(&mut self, shared: Option<Rc<SharedListings>>) {
+        if let Some(discovery) = &mut self.discovery {
+            discovery.shared = shared;
+        }
     }
 
     pub(crate) fn listing_due(&mut self) -> Millis {

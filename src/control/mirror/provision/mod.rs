@@ -48,6 +48,7 @@ use std::sync::Arc;
 
 use self::deleted::DeletedTopics;
 use self::endings::Endings;
+pub(crate) use self::in_flight::MAX_CREATED_PARTITIONS;
 use self::in_flight::{TopicRequest, TopicRequests};
 pub use self::output::{NewFeed, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};

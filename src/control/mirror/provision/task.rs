@@ -27,6 +27,7 @@ use crate::control::mirror::backlog::{self, Backlogs};
 use crate::control::mirror::bandwidth::Bandwidth;
 use crate::control::mirror::discovery::ListingResult;
 use crate::control::mirror::feeds::MirrorFeeds;
+use crate::control::mirror::links::ClusterLinks;
 use crate::control::mirror::offsets::task::OffsetSync;
 use crate::control::mirror::partition_search::PartitionSearch;
 use crate::control::mirror::readiness::task::ReadinessWatch;
@@ -95,12 +96,11 @@ pub(crate) struct MirrorTask {
     paused: Cell<bool>,
     /// The topics that a cutover has taken out, and the findings about them.
     held: RefCell<(HeldTopics, Vec<SourceFinding>)>,
-    /// The task has sessions to log out before the process ends.
-    pub(crate) needs_logout: Cell<bool>,
+    pub(in crate::control) watched_topics: RefCell<topic_watch::WatchedTopics>,
     backlogs: RefCell<Backlogs>,
     poked: Notify,
     /// Set when the daemon stops or a reload removes the source. Every task of the source then
-    /// closes its links and returns, and writes no file and sends nothing to a shard any more.
+    /// returns, and writes no file and sends nothing to a shard any more.
     pub(crate) ending: Latch,
 }
 
@@ -129,7 +129,7 @@ impl MirrorTask {
             renewed_at: Cell::new(None),
             paused: Cell::new(false),
             held: RefCell::default(),
-            needs_logout: Cell::new(false),
+            watched_topics: RefCell::default(),
             backlogs: RefCell::default(),
             poked: Notify::default(),
             ending: Latch::default(),
@@ -256,13 +256,6 @@ impl MirrorTask {
             self.renewed_at.set(Some(now.mono));
             self.update(|provisioner| provisioner.hurry_all(now));
         }
-    }
-
-    /// Whether any task of the source has a session to end.
-    pub(in crate::control) fn has_sessions(&self) -> bool {
-        self.needs_logout.get()
-            || self.readiness.needs_logout.get()
-            || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
     }
 
     pub(in crate::control) fn cut_over_topics(&self) -> Vec<TopicName> {
@@ -601,37 +594,42 @@ pub(crate) async fn run(
     machine.set_evidence(control.clusters.evidence(&source.plan.from.key));
     source.machine.replace(Some(machine));
     topic_watch::announce_pace(&control, &source);
-    monoio::spawn(offsets::task::run(control.clone(), source.clone()));
-    monoio::spawn(readiness::task::run(control.clone(), source.clone()));
-    let clusters = [&source.plan.from, &source.plan.to]
-        .map(|cluster| AdminClient::new(cluster, &control.resolver));
-    clusters.iter().for_each(|cluster| cluster.link().set_idle_ping(source.plan.idle_pace.ping()));
+    let links = [Side::Upstream, Side::Downstream]
+        .map(|side| control.links.acquire(&source.plan, side, &control.resolver));
+    topic_watch::start(&control, &source.plan, &links[0]);
+    run_tasks(&control, &source, &links, saved.generation).await;
+    future::join_all(links.iter().map(|it| control.links.release(it))).await;
+}
+
+/// Runs everything of the source that makes requests, until the source is ending.
+async fn run_tasks(
+    control: &Control,
+    source: &MirrorTask,
+    links: &[Rc<ClusterLinks>; 2],
+    generation: u64,
+) {
+    let [upstream, destination] = links;
     let has_stepped = Notify::default();
-    let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
-    let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
-    let watch = topic_watch::run(&control, &source, clusters[0].link());
+    let provision = provision(control, source, links, generation, &has_stepped);
+    let measure = measure_backlogs(control, source, upstream, &has_stepped);
     // The first requests go to upstream, and the login to the destination need not wait for them.
     // A member of a group, or a source that is paused or cut over, may have nothing to copy.
     let log_in = async {
         if control.group.is_none() && !source.is_held(None) {
-            source.ending.within(Duration::ZERO, clusters[1].link().connect_early()).await;
+            source.ending.within(Duration::ZERO, destination.main.link().connect_early()).await;
         }
     };
-    let count = count_upstream_nodes(&control, &source, &clusters[0]);
-    source
-        .ending
-        .within(REPLY_GRACE, future::join5(count, provision, measure, watch, log_in))
-        .await;
-    source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
-    for cluster in &clusters {
-        cluster.close().await;
-    }
-    source.needs_logout.set(false);
+    let count = count_upstream_nodes(control, source, upstream.main.share());
+    let main = source.ending.within(REPLY_GRACE, future::join4(count, provision, measure, log_in));
+    let clients = || links.each_ref().map(|it| it.background.share());
+    let offsets = Box::pin(offsets::task::run(control, source, clients()));
+    let readiness = Box::pin(readiness::task::run(control, source, clients()));
+    future::join3(main, offsets, readiness).await;
 }
 
 /// Finds out whether upstream has several nodes. The feeds ask too, but a node that shows no topic
 /// leads to no feed. Only the first attempt dials, so that it precedes the provisioner's requests.
-async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: &AdminClient) {
+async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: AdminClient) {
     let mut may_dial = control.group.is_none() && !source.is_held(None);
     while !source.ending.is_set() {
         if (std::mem::take(&mut may_dial) || upstream.link().is_connected())
@@ -656,15 +654,16 @@ enum Completion {
     Similar(BTreeMap<TopicName, TopicName>),
 }
 
-/// Makes the provisioner's requests side by side, until the source is ending. `clusters` is indexed
-/// by [`Side`].
+/// Makes the provisioner's requests side by side, until the source is ending. `links` is indexed by
+/// [`Side`].
 async fn provision(
     control: &Control,
     source: &MirrorTask,
-    clusters: &[AdminClient; 2],
+    links: &[Rc<ClusterLinks>; 2],
     generation: u64,
     has_stepped: &Notify,
 ) {
+    let upstream = &links[Side::Upstream as usize];
     let mut in_flight = FuturesUnordered::new();
     // A step after the end could add a feed to a shard that has removed the source.
     while !source.ending.is_set() {
@@ -673,15 +672,14 @@ async fn provision(
             let machine = machine.as_mut().expect("the task has made its provisioner");
             let now = control.clock.now();
             machine.is_cut_over = control.commands.is_cut_over(&source.plan.key);
+            machine.share_listings(upstream.is_shared().then(|| upstream.listings.clone()));
             if let Some(listing) = machine.poll_listing(now) {
-                let upstream = &clusters[Side::Upstream as usize];
-                let listed = listing.refresh_and_identify(upstream, fastrand::u64(..));
+                let listed = listing.refresh_and_identify(&upstream.main, fastrand::u64(..));
                 in_flight.push(listed.map(Completion::Listed).boxed_local());
             }
             let missing = machine.typos().take_unasked();
             if !missing.is_empty() {
-                let upstream = &clusters[Side::Upstream as usize];
-                let similar = async move { similar_topics(upstream, &missing).await };
+                let similar = async move { similar_topics(&upstream.main, &missing).await };
                 in_flight.push(similar.map(Completion::Similar).boxed_local());
             }
             let mut asks_destination = false;
@@ -690,9 +688,11 @@ async fn provision(
                     NextCall::Sleep(until) => break until,
                     NextCall::Ask { topic, side, call } => {
                         asks_destination |= side == Side::Downstream;
-                        let cluster = &clusters[side as usize];
+                        let cluster = &links[side as usize];
+                        let partitions = machine.partitions_in_creation(&topic);
                         let ask = async move {
-                            Completion::Answered(topic, cluster.attempt(&call).await)
+                            let _turn = cluster.creation_turns.acquire_many(partitions).await;
+                            Completion::Answered(topic, cluster.main.attempt(&call).await)
                         };
                         in_flight.push(ask.boxed_local());
                     }
@@ -720,23 +720,22 @@ async fn provision(
             complete(control, source, done);
             completion = in_flight.next().now_or_never().flatten();
         }
-        source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
     }
     has_stepped.notify();
     // A change that is in flight gets its reply, so that it does not take effect after a reload.
     while in_flight.next().await.is_some() {}
 }
 
-/// Makes the requests that measure the lag, over the provisioner's connection to upstream.
+/// Makes the requests that measure the lag.
 async fn measure_backlogs(
     control: &Control,
     source: &MirrorTask,
-    upstream: &AdminClient,
+    upstream: &ClusterLinks,
     has_stepped: &Notify,
 ) {
     let measure = async |_| {
         while !source.ending.is_set()
-            && backlog::measure(&source.backlogs, upstream.link(), control.clock.now().mono).await
+            && backlog::measure(&source.backlogs, upstream, control.clock.now().mono).await
         {
         }
     };
@@ -780,7 +779,7 @@ pub(crate) async fn await_logouts(control: &Control) {
     let is_pending = || {
         control.clusters.have_tasks()
             || control.waiting_letters.have_tasks()
-            || control.mirrors.borrow().iter().any(|source| source.has_sessions())
+            || control.links.have_sessions()
     };
     while is_pending() && control.clock.now().mono < deadline {
         monoio::time::sleep(Duration::from_millis(1)).await;

@@ -1,4 +1,4 @@
-//! Keeps the latest replies that the mirror's watcher has received, so that the provisioner and
+//! Keeps the latest replies that the cluster's watcher has received, so that the provisioner and
 //! discovery need not repeat their requests.
 //!
 //! The watcher's *summary* has the counts of each stream. While they do not change, an earlier
@@ -70,7 +70,7 @@ impl WatchedReplies {
 
     /// For how long the rounds of a silent topic may be left out. It is zero for a few topics, and
     /// if the operator has asked for a shorter `discovery_interval` than the default.
-    pub(super) fn silent_pause(&self) -> Duration {
+    pub fn silent_pause(&self) -> Duration {
         let is_allowed = self.has_many_topics && self.discovery_interval >= self.pace.discovery();
         if is_allowed { self.pace.poll() } else { Duration::ZERO }
     }

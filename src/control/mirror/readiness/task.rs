@@ -3,8 +3,7 @@
 //! Only a mirror that syncs offsets or permissions is treated as a standby, and reports its
 //! readiness. Any other mirror runs this task only to copy empty streams.
 
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::cell::RefCell;
 
 use super::{Check, Mode, Names};
 use crate::config::MirrorPlan;
@@ -21,8 +20,6 @@ const PAUSE_FACTOR: u32 = 9;
 #[derive(Default)]
 pub(in crate::control) struct ReadinessWatch {
     checked: RefCell<RepeatedCheck>,
-    /// The task has sessions to log out before the process ends.
-    pub needs_logout: Cell<bool>,
 }
 
 impl ReadinessWatch {
@@ -59,13 +56,13 @@ pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
 }
 
 /// Runs checks until the source is ending.
-pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
+pub(in crate::control) async fn run(
+    control: &Control,
+    source: &MirrorTask,
+    [up, down]: [AdminClient; 2],
+) {
     let plan = &*source.plan;
     let watch = &source.readiness;
-    let up = AdminClient::new(&plan.from, &control.resolver);
-    let down = AdminClient::new(&plan.to, &control.resolver);
-    up.link().set_idle_ping(plan.idle_pace.ping());
-    down.link().set_idle_ping(plan.idle_pace.ping());
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
@@ -73,7 +70,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
             for cluster in [&up, &down] {
                 cluster.set_outage(control.clusters.missing_majority(cluster.key()));
             }
-            let others = other_mirrors(&control, &source);
+            let others = other_mirrors(control, source);
             let names =
                 Names::new(&plan.topics, &plan.selection).without(&source.cut_over_topics());
             let mode = Mode::Apply(&is_allowed);
@@ -87,17 +84,16 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
                     check.copy_streams(&up, &down).await;
                 }
             };
-            // The check may open a session before it returns.
-            watch.needs_logout.set(true);
             source.ending.within(REPLY_GRACE, work).await;
-            watch.needs_logout.set(up.needs_logout() || down.needs_logout());
         }
         let pause = control.clock.now().mono.since(began) * PAUSE_FACTOR;
-        source.ending.wait(pause.clamp(plan.discovery_interval, longest_pause(&source))).await;
+        let mut pause = pause.clamp(plan.discovery_interval, longest_pause(source));
+        if plan.sync_consumer_offsets.is_some() && !plan.sync_permissions {
+            // Such a check only reports the permissions, for which it lists every topic.
+            source.with_watched_replies(|replies| pause = pause.max(replies.silent_pause()));
+        }
+        source.ending.wait(pause).await;
     }
-    down.close().await;
-    up.close().await;
-    watch.needs_logout.set(false);
 }
 
 /// A check that waited for a silent cluster must not delay the next one for long.

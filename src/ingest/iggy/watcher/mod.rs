@@ -11,7 +11,7 @@
 //! time is listed again and again, and its busiest topics are looked up after each listing.
 //!
 //! The result is only a hint that makes a feed poll. The watcher performs no I/O. The control
-//! thread runs one for all shards of a mirror, and a shard runs its own while that one is silent.
+//! thread runs one for all mirrors of a cluster, and a shard runs its own while that one is silent.
 //! A routed mirror has one too.
 
 mod stream;
@@ -75,7 +75,7 @@ struct WatcherOutputs {
     changes: Vec<TopicChange>,
 }
 
-/// Watches the topics of one mirror.
+/// Watches topics of one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct TopicWatcher {
     pace: IdlePace,
@@ -99,6 +99,12 @@ impl TopicWatcher {
         let stream = self.streams.entry(name.stream.clone()).or_insert_with(new_stream);
         stream.watch(name);
         self.next_check_at = self.next_check_at.min(stream.next_round_at());
+    }
+
+    /// Returns a change that stands for all that were reported of a topic, if there are any. It is
+    /// for a mirror that begins to listen later than another.
+    pub fn restate(&mut self, name: &TopicName) -> Option<TopicChange> {
+        self.streams.get_mut(&name.stream)?.topics.get_mut(&name.topic)?.restate()
     }
 
     /// When [`TopicWatcher::handle_timeout`] should be called next.
@@ -177,10 +183,16 @@ impl TopicWatcher {
         }
     }
 
-    /// The time up to which every change of a watched topic has been reported. It is `None` while a
-    /// topic has never been seen, or none is watched.
-    pub fn seen_at(&self) -> Option<Millis> {
-        self.streams.values().map(WatchedStream::seen_at).min().flatten()
+    /// The time up to which every change of the wanted topics has been reported. It is `None` while
+    /// one of them has never been seen, or none is watched.
+    pub fn seen_at(&self, is_wanted: impl Fn(&TopicName) -> bool) -> Option<Millis> {
+        let mut oldest = Some(Millis::NEVER);
+        for (name, seen_at) in self.streams.values().flat_map(WatchedStream::seen_times) {
+            if seen_at < oldest && is_wanted(name) {
+                oldest = seen_at;
+            }
+        }
+        oldest.filter(|at| *at != Millis::NEVER)
     }
 }
 

@@ -75,7 +75,7 @@ struct Round {
 pub(super) struct WatchedStream {
     name: Arc<str>,
     pace: IdlePace,
-    topics: BTreeMap<Arc<str>, WatchedTopic>,
+    pub topics: BTreeMap<Arc<str>, WatchedTopic>,
     round: Option<Round>,
     /// The end of the pause after the latest round.
     paused_until: Millis,
@@ -131,8 +131,9 @@ impl WatchedStream {
         }
     }
 
-    pub fn seen_at(&self) -> Option<Millis> {
-        self.topics.values().map(|topic| topic.seen_at).min().flatten().max(self.unchanged_at)
+    /// For each topic, the time up to which its changes have been reported.
+    pub fn seen_times(&self) -> impl Iterator<Item = (&TopicName, Option<Millis>)> {
+        self.topics.values().map(|topic| (&topic.name, topic.seen_at.max(self.unchanged_at)))
     }
 
     /// When the next round is due, which is never while one is in progress.

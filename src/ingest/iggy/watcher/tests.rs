@@ -117,7 +117,27 @@ fn a_quiet_stream_costs_summaries_and_a_rare_listing_and_is_still_seen() {
     let mut rig = Rig::new(100, 3, true);
     rig.run(60_000, |_| None);
     assert_eq!((rig.listings, rig.lookups, rig.changes.len()), (2, 0, 0));
-    assert_eq!(rig.watcher.seen_at(), Some(Millis(rig.now)));
+    assert_eq!(rig.watcher.seen_at(|_| true), Some(Millis(rig.now)));
+}
+
+#[test]
+fn a_topic_that_is_never_seen_does_not_count_for_the_time_of_the_others() {
+    let mut rig = Rig::new(2, 1, false);
+    rig.watcher.watch(&TopicName::new("other", "0"));
+    assert_eq!(rig.watcher.seen_at(|_| true), None);
+    let seen_at = rig.watcher.seen_at(|topic| &*topic.stream == "s");
+    assert!(seen_at > Some(Millis(rig.now - 500)), "{seen_at:?}");
+}
+
+#[test]
+fn a_known_topic_is_restated_for_a_later_mirror_without_a_request() {
+    let mut rig = Rig::new(1, 3, true);
+    let change = rig.watcher.restate(&name(0)).unwrap();
+    assert_eq!((change.created_at, change.new_partition_count), (Some(1), Some(3)));
+    assert!((0..3).all(|partition| change.hint_for(partition).is_some()));
+    assert_eq!(rig.watcher.restate(&name(1)), None);
+    rig.run(5_000, |_| None);
+    assert_eq!((rig.lookups, rig.changes.len()), (0, 0));
 }
 
 #[test]
@@ -211,7 +231,7 @@ fn every_message_before_the_time_that_counts_as_seen_has_been_reported() {
                 let topic: usize = change.topic.topic.parse().unwrap();
                 unreported[topic].drain(..change.new_messages as usize);
             }
-            let seen_at = rig.watcher.seen_at().unwrap().0;
+            let seen_at = rig.watcher.seen_at(|_| true).unwrap().0;
             assert!(unreported.iter().flatten().all(|at| *at > seen_at), "seed {seed}");
             oldest_seen = oldest_seen.max(rig.now - seen_at);
         }

@@ -251,6 +251,12 @@ impl WatchedTopic {
         has_changed
     }
 
+    /// A change that makes all feeds of the topic poll, unless nothing has been reported yet.
+    pub fn restate(&mut self) -> Option<TopicChange> {
+        let totals = self.reported.take()?;
+        Some(self.change_to(totals, None))
+    }
+
     /// The partitions whose feeds may have to poll, in the form of [`TopicChange::partitions`].
     fn changed_partitions(
         &self,

@@ -1,0 +1,90 @@
+//! What the rounds of a mirror of many idle topics request, and what they still notice at once.
+
+use iggy_binary_protocol::responses::system::get_stats::StatsResponse;
+use iggy_binary_protocol::{WireDecode, WireEncode};
+
+use super::*;
+
+const TOPICS: usize = 1_000;
+/// The copies end right after the offset of the model's group.
+const END: u64 = 5;
+
+pub(super) fn statistics(consumer_groups_count: u32) -> Reply {
+    let zeros = StatsResponse::decode_from(&[0; 256]).unwrap();
+    Reply::QueryBody(StatsResponse { consumer_groups_count, ..zeros }.to_bytes())
+}
+
+/// Returns the servers after the rounds that have copied the group, if there is one.
+fn settled(mut servers: Servers, rounds: &OffsetSyncRounds) -> Servers {
+    servers.shows_statistics = true;
+    // All topics of the model share their groups, so one of them has to come first.
+    servers.round(rounds, &copies(1, END), usize::MAX);
+    servers.round(rounds, &copies(TOPICS, END), usize::MAX);
+    servers
+}
+
+fn topics_asked(servers: &Servers, is_wanted: impl Fn(Side, &Request) -> bool) -> Vec<String> {
+    let calls = servers.calls.iter().filter(|(side, call)| is_wanted(*side, call));
+    let topics = calls.filter_map(|(_, call)| match call {
+        Request::Groups { topic, .. } | Request::Offset { topic, .. } => Some(topic.to_string()),
+        _ => None,
+    });
+    topics.collect()
+}
+
+fn is_upstream_offset(side: Side, call: &Request) -> bool {
+    side == Side::Upstream && matches!(call, Request::Offset { .. })
+}
+
+#[test]
+fn thirty_rounds_compare_each_idle_topic_once() {
+    for (servers, groups, requests_per_topic) in
+        [(Servers::default(), 0, 4), (Servers::new(), TOPICS, 6)]
+    {
+        let rounds = rounds();
+        let mut servers = settled(servers, &rounds);
+        let idle = copies(TOPICS, END);
+        let mut compared = BTreeSet::new();
+        for _ in 0..30 {
+            servers.round(&rounds, &idle, usize::MAX);
+            assert!(servers.calls.len() <= 1 + TOPICS.div_ceil(30) * requests_per_topic);
+            assert_eq!(rounds.figures().groups.synced as usize, groups);
+            compared.extend(topics_asked(&servers, |side, _| side == Side::Downstream));
+        }
+        assert_eq!(compared.len(), TOPICS);
+    }
+}
+
+#[test]
+fn the_next_round_finds_a_new_group_with_or_without_statistics() {
+    for shows_statistics in [true, false] {
+        let rounds = rounds();
+        let mut servers = settled(Servers::default(), &rounds);
+        servers.shows_statistics = shows_statistics;
+        servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+        servers.g(Side::Upstream).offset = Some(4);
+        servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+        assert_eq!(topics_asked(&servers, is_upstream_offset).len(), TOPICS);
+    }
+}
+
+#[test]
+fn a_group_with_unread_messages_is_read_in_every_round() {
+    let rounds = rounds();
+    let mut servers = settled(Servers::new(), &rounds);
+    let grown = copies(TOPICS, END);
+    grown.borrow_mut().set(plan(7), 0, Some(copied(OffsetMap::starting(0, 10), END + 3)));
+    for _ in 0..3 {
+        servers.round(&rounds, &grown, usize::MAX);
+        let read = topics_asked(&servers, is_upstream_offset);
+        assert!(read.contains(&"t7".to_owned()) && read.len() < 40, "{read:?}");
+    }
+}
+
+#[test]
+fn every_group_is_read_in_every_round_if_rewinds_are_followed() {
+    let rounds = OffsetSyncRounds::new(Rules { follows: true, ..Rules::default() });
+    let mut servers = settled(Servers::new(), &rounds);
+    servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+    assert_eq!(topics_asked(&servers, is_upstream_offset).len(), TOPICS);
+}
