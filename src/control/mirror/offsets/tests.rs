@@ -14,6 +14,7 @@ use crate::iggy_client::admin::testing::{QueuedAdmin, run_by_round_trips};
 use crate::iggy_client::event::{CallError, Failure};
 use crate::iggy_wire::management::GroupInfo;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
+use crate::status::readiness::ConcernKind;
 use crate::time::Now;
 
 mod following;
@@ -391,7 +392,7 @@ fn a_topic_without_consumers_is_compared_with_the_destination_once_in_six_rounds
     assert_eq!(calls, [16 * (6 + 1), 16 * 2]);
     servers.g(Side::Downstream).offset = Some(12);
     (0..6).for_each(|_| servers.round(&rounds, &copies(1, 10), usize::MAX));
-    assert_eq!(rounds.checked().report().warnings[0].kind, "group_only_at_destination");
+    assert_eq!(rounds.checked().report().warnings[0].kind, ConcernKind::GroupOnlyAtDestination);
     assert_eq!(servers.g(Side::Downstream).offset, Some(12));
 }
 
