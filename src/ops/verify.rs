@@ -154,6 +154,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
+    let mut backlogs = owed_backlogs(&files, &source.key, &saved);
+    backlogs.retain(|(topic, _), _| all.contains(topic) && is_wanted(&topic.upstream));
     let mut problems = Vec::new();
     let mut copies = 0;
     let mut refused_messages = 0;
@@ -201,10 +203,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
             format!("no position is saved in {dir}, so nothing can be compared"),
         ));
     }
-    let backlogs = owed_backlogs(&files, &source.key, &saved);
     let outcomes = compare_topics(reader, &topics, saved).await;
-    let backlogs = backlogs.into_iter().filter(|((topic, _), _)| is_wanted(&topic.upstream));
-    let doubted_messages = count_doubted(backlogs.collect(), &outcomes);
+    let doubted_messages = count_doubted(backlogs, &outcomes);
     let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
     problems.extend(unknown.map(|it| {
         let from = &source.from.key;

@@ -88,7 +88,7 @@ impl TopicLedgers {
         is_acked: bool,
     ) {
         self.record_positions(saved);
-        let younger = info.filter(|it| saved.created_at.is_some_and(|at| at <= it.created_at));
+        let younger = info.filter(|it| saved.owes_whole_topic(it.created_at));
         for row in younger.iter().flat_map(|info| &info.partitions) {
             self.by_partition.entry(row.id).or_insert_with(|| Ledger::new(row.id));
         }
@@ -149,8 +149,11 @@ impl TopicLedgers {
         if let Some(first) = shown.first.filter(|_| awaits_start(cursor, before)) {
             ledger.observe_start(first.offset, cx.now.mono);
         }
+        let head = ledger.later_head();
         ledger.observe_head(shown, cursor.witness(), by, cx.now.mono);
-        cx.request(Action::Save);
+        if (ledger.balance(), ledger.later_head()) != (before, head) || cursor.next == 0 {
+            cx.request(Action::Save);
+        }
         report_losses(cx, name, ledger).is_some() || ledger.balance().ending != before.ending
     }
 

@@ -333,9 +333,9 @@ impl Source for RoutedMirror {
         match event {
             SourceEvent::Credit { .. } => self.send_wanted(cx),
             SourceEvent::Worker(WorkerEvent::Link(LOOK_TICKET, answer)) => {
-                let is_reading = !self.is_held_up(cx);
+                let with_page = self.page.as_ref().map(|page| page.topic);
                 let positions = (&self.position, &self.acked);
-                self.looks.handle_answer(cx, &mut self.upstream, positions, answer.0, is_reading);
+                self.looks.handle_answer(cx, &mut self.upstream, positions, answer.0, with_page);
             }
             SourceEvent::Worker(WorkerEvent::Link(ticket, answer)) => {
                 self.handle_answer(cx.now, ticket, *answer)?

@@ -197,10 +197,20 @@ impl TopicPosition {
         self.partitions.len() > before
     }
 
+    /// Whether the topic that was created at this time is younger than the mirror, so that its logs
+    /// are owed from offset 0.
+    pub fn owes_whole_topic(&self, created_at: u64) -> bool {
+        let was_missing = || self.is_started && self.cursor(0).basis == Basis::Reached;
+        self.created_at.map_or_else(was_missing, |known| known <= created_at)
+    }
+
     /// Applies `initial_offset`. What appears later begins at its first message.
     pub fn start(&mut self, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
         self.is_started = true;
         self.created_at = info.map(|info| info.created_at);
+        if info.is_none() {
+            self.partitions.entry(0).or_insert(PartitionCursor::reached(0));
+        }
         for row in info.iter().flat_map(|info| &info.partitions) {
             self.partitions.entry(row.id).or_insert(match plan.initial_offset {
                 InitialOffset::Earliest => {

@@ -13,15 +13,17 @@ use crate::config::Config;
 use crate::control::saved::routed_start;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
+use crate::ingest::iggy::ledger::Ledger;
 use crate::ingest::reset::ResetRecord;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::os::clock::wall;
 use crate::state_dir;
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{ControlState, FactKey, FactKind};
 use crate::statefile::inspect::newest_feeds;
 use crate::statefile::names::file_name;
 use crate::statefile::routed::RESET_SHARD;
-use crate::statefile::{StateFile, StateFiles};
+use crate::statefile::{FeedState, StateFile, StateFiles};
 
 /// The state file with the record of a routed source, if it has any state and needs a record.
 /// `files` are those of `source`.
@@ -73,9 +75,26 @@ pub(super) fn with_positions(
         });
         let mut entries = newest_feeds(files.usable());
         entries.retain(|entry| selection.is_none_or(|selection| selection.covers(entry)));
-        entries.iter().for_each(|entry| state.add_forgotten_position(entry));
+        add_positions(&mut state, &entries, files, source);
     }
     state
+}
+
+/// Adds the offsets from which these `entries` still owe messages. That is the position, unless the
+/// ledger has gone on to another log.
+pub(super) fn add_positions(
+    state: &mut ControlState,
+    entries: &[FeedState],
+    files: &StateFiles,
+    source: &str,
+) {
+    let logs = SavedAcks::read(files, source).unwrap_or_default();
+    for entry in entries {
+        let successor = Ledger::of_entry(entry, &logs.log_of(entry)).owed_successor();
+        let (upstream_created_at, position) =
+            successor.unwrap_or((entry.upstream_created_at, entry.position));
+        state.add_forgotten_position(&FeedState { upstream_created_at, position, ..entry.clone() });
+    }
 }
 
 /// Writes what a reset leaves of a shared source to etcd, and returns the units that hold it. The

@@ -16,7 +16,7 @@ use super::reset::{ResetRequest, delete, end_import};
 use super::saved::SavedState;
 use super::shared_source::EtcdSource;
 use super::store::StateStore;
-use super::{check_source, control, load};
+use super::{check_source, control, forgotten, load};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, ROUTED_MIRROR, RoutedMirrorPlan};
 use crate::coordination::store::Write;
@@ -108,6 +108,7 @@ impl RecopyRequest<'_> {
         }
         self.confirm(&recopy.describe())?;
         end_import(self.reset, config)?;
+        forgotten::add_positions(&mut state, &recopy.entries, &files, &mirror.key);
         recopy.add_to(&mut state);
         match &mut store {
             StateStore::Directory(_) => recopy.write_local(config, &mirror.key, &files, state)?,
@@ -272,7 +273,6 @@ impl TopicRecopy {
     }
 
     fn add_to(&self, state: &mut ControlState) {
-        self.entries.iter().for_each(|entry| state.add_forgotten_position(entry));
         for (partition, order) in &self.orders {
             state.add_recopy(&self.topic.0, *partition, *order);
         }

@@ -16,7 +16,8 @@ use super::stop::destination_lost_reason;
 use crate::batch::Fingerprint;
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{Polled, Verify};
-use crate::ingest::iggy::ledger::{LogLoss, Move, Passing};
+use crate::ingest::iggy::holes::{is_first_after_crash, may_span_hole};
+use crate::ingest::iggy::ledger::{LogLoss, Move, POSSIBLE_GAP, Passing};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
 
@@ -87,7 +88,7 @@ impl CopyState<'_> {
             let step = self.pass(ctx, at.offset, Passing::Start);
             self.checkpoint.start_copy(step, end, upstream, created_at);
             self.checkpoint.set_message_before_start(at.message_before_start);
-            self.checkpoint.record_gap_before_start(ctx, at.forgotten_position.or(owed_from));
+            self.report_skipped_start(ctx, at.forgotten_position.or(owed_from), at.offset);
             if let Some(loss) = expired.filter(|_| owed_from.is_none()) {
                 self.checkpoint.report_log_loss(ctx, &loss);
             }
@@ -97,6 +98,19 @@ impl CopyState<'_> {
         if at.offset > 0 {
             let records = polled.scan(Verify::Full).unwrap_or_default();
             self.history.adopt_witness(self.checkpoint, first_message(&records));
+        }
+    }
+
+    /// Reports the offsets before the `start` of a new copy that were `owed_from` a lower one. A
+    /// crash may have made the server skip them, and then they never had a message.
+    fn report_skipped_start(&mut self, ctx: &Ctx<'_>, owed_from: Option<u64>, start: u64) {
+        match owed_from.filter(|first| may_span_hole(*first..start)) {
+            None => self.checkpoint.record_gap_before_start(ctx, owed_from),
+            Some(_) if is_first_after_crash(start) => {}
+            Some(first) => {
+                let cause = format!("upstream has no message at offsets {first} to {}", start - 1);
+                self.checkpoint.suspect_loss(ctx, POSSIBLE_GAP, start - first, &cause);
+            }
         }
     }
 

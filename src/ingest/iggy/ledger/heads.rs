@@ -45,7 +45,9 @@ impl Ledger {
         if let Some(Ending::Rewritten(_)) = known.compare(&Observation::Poll(shown)) {
             return self.observe_other_log(shown.end);
         }
-        let is_proven = witness.appended.is_some_and(|known| head.offset <= known.offset);
+        // An old head rules out a purge, but not a tail that was lost during an outage.
+        let is_old = witness.appended.is_some_and(|known| head.offset <= known.offset);
+        let is_proven = is_old && self.outage.is_none();
         if self.position == 0 {
             self.losses.extend(log.observe_head(head, shown.end, by.may_lag, now));
         }

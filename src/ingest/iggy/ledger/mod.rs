@@ -189,6 +189,13 @@ impl Ledger {
         self.partition
     }
 
+    /// If the read log has been closed and another has followed it, returns the creation time of
+    /// that log's topic, and the first offset that it owes.
+    pub fn owed_successor(&self) -> Option<(u64, u64)> {
+        let log = self.later.last().filter(|_| self.balance().is_closed)?;
+        Some((log.topic, log.owed_from))
+    }
+
     pub fn is_reading(&self) -> bool {
         self.read.is_some()
     }
@@ -263,9 +270,13 @@ impl Ledger {
         self.ends_before_outages.push(seen);
     }
 
-    /// Makes the judges begin again, because time without a reply must not count.
+    /// Makes the judges begin again, because time without a reply must not count. The poll of a
+    /// head may have been lost too.
     pub fn restart_grace_periods(&mut self) {
-        self.read.iter_mut().chain(&mut self.later).for_each(|log| log.judge.clear());
+        for log in self.read.iter_mut().chain(&mut self.later) {
+            log.judge.clear();
+            log.probed_end = 0;
+        }
     }
 
     /// Takes a lookup of the topic that has the name, if any.

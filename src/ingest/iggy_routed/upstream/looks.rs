@@ -30,13 +30,15 @@ pub(in crate::ingest::iggy_routed) struct Looks {
     /// The first one is in flight if `is_asking`.
     requests: VecDeque<UpstreamRequest>,
     is_asking: bool,
+    /// Whether the source has used an answer that may be newer than that request's.
+    is_overtaken: bool,
 }
 
 impl Looks {
     /// Records that the source has used an answer itself, so that no look is needed for a while.
     pub fn put_off(&mut self, now: Millis) {
         self.due_at = now + MAX_HOLD_UP;
-        self.requests.truncate(self.is_asking.into());
+        self.is_overtaken = true;
     }
 
     /// Records that a watcher has seen a change, which the ledgers must learn of soon.
@@ -56,6 +58,7 @@ impl Looks {
         }
         let request = *self.requests.front().filter(|_| !self.is_asking)?;
         self.is_asking = true;
+        self.is_overtaken = false;
         let call = match (request, request.topic().map(|index| session.name(index).clone())) {
             (_, None) => Request::ClusterMetadata,
             (UpstreamRequest::Poll(_, partition), Some(TopicName { stream, topic })) => {
@@ -67,28 +70,29 @@ impl Looks {
         Some(LinkRequest::Call { ticket: LOOK_TICKET, call, limit, spare_lanes: 0 })
     }
 
-    /// Shows an answer to the ledgers, unless the source `is_reading` again.
+    /// Shows an answer to the ledgers. The source has accepted messages of the topic `with_page`,
+    /// and has not appended them yet.
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
         session: &mut UpstreamSession,
         (position, acked): (&MirrorPosition, &MirrorPosition),
         answer: LinkAnswer,
-        is_reading: bool,
+        with_page: Option<usize>,
     ) {
         self.is_asking = false;
         self.due_at = cx.now.mono + LOOK_PAUSE;
-        let Some(request) = self.requests.pop_front().filter(|_| !is_reading) else {
-            return self.requests.clear();
-        };
+        let Some(request) = self.requests.pop_front() else { return };
         match (request, answer) {
             (_, LinkAnswer::Failed(..)) => {
                 self.requests.clear();
                 session.topics.iter_mut().for_each(|it| it.ledgers.handle_outage(cx.now.wall));
             }
             (UpstreamRequest::Roster, answer) => _ = session.handle_roster(cx, answer),
+            (UpstreamRequest::Lookup(_), _) if self.is_overtaken => {}
             (UpstreamRequest::Lookup(index), LinkAnswer::Reply(Reply::Topic(info))) => {
-                let is_acked = session.is_acked(request, position, acked);
+                let is_acked =
+                    with_page != Some(index) && session.is_acked(request, position, acked);
                 let by = session.nodes.observer(&session.plan, index);
                 let topic = &mut session.topics[index];
                 let subject = (by.topic, &position.topics[topic.place]);
@@ -97,7 +101,7 @@ impl Looks {
                 let rows = info.map(|info| info.partitions).unwrap_or_default();
                 topic.ledgers.report_heads(cx, by.topic, &rows);
                 for row in rows.iter().filter(|row| topic.ledgers.poll_head(row)) {
-                    self.requests.push_front(UpstreamRequest::Poll(index, row.id));
+                    self.requests.push_back(UpstreamRequest::Poll(index, row.id));
                 }
             }
             (UpstreamRequest::Poll(index, id), LinkAnswer::Polled(polled, _)) => {
@@ -107,8 +111,10 @@ impl Looks {
                 let by = session.nodes.observer(&session.plan, index);
                 let topic = &mut session.topics[index];
                 let saved = &position.topics[topic.place];
-                if topic.ledgers.observe_head(cx, (by.topic, saved), id, shown, &by) {
-                    self.requests.push_back(UpstreamRequest::Lookup(index));
+                let lookup = UpstreamRequest::Lookup(index);
+                let has_ended = topic.ledgers.observe_head(cx, (by.topic, saved), id, shown, &by);
+                if has_ended && self.requests.back() != Some(&lookup) {
+                    self.requests.push_back(lookup);
                 }
             }
             _ => {}

@@ -221,6 +221,7 @@ impl UpstreamSession {
         info: &TopicInfo,
     ) -> Result<bool, SourceError> {
         let known = saved.created_at;
+        let is_younger = saved.owes_whole_topic(info.created_at);
         let mut has_moved = known != Some(info.created_at);
         if let Some(known) = known.filter(|_| has_moved) {
             let detail = self.describe_other(index, info.created_at, known);
@@ -230,7 +231,7 @@ impl UpstreamSession {
             let problem = problem_in(name, None, reason::HISTORY_CHANGED, detail);
             apply_on_history_changed(&self.plan, cx, problem, unread)
                 .inspect_err(|_| topic.ledgers.report_heads(cx, name, &topic.rows))?;
-            match known < info.created_at {
+            match is_younger {
                 true => topic.ledgers.end_reading(None, cx.now.mono),
                 false => topic.ledgers.clear(),
             }
@@ -238,8 +239,6 @@ impl UpstreamSession {
             saved.enter_topic(info.created_at, BTreeMap::new());
         }
         saved.created_at = Some(info.created_at);
-        // A log that is younger than the mirror is owed from its first offset.
-        let is_younger = known.is_some_and(|known| known <= info.created_at);
         let basis = if is_younger { Basis::Reached } else { Basis::Earliest };
         has_moved |= saved.add_partitions(&info.partitions, PartitionCursor::new(0, basis));
         for row in &info.partitions {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Request, TopicInfo, Verify};
@@ -35,9 +35,17 @@ pub(crate) struct StaleLagLookups {
     next_lookup_by_source: BTreeMap<SourceKey, Millis>,
     /// The requests that are yet to be sent, each with the feed whose connection carries it.
     queued_requests: VecDeque<(FeedId, Request)>,
-    /// The feeds whose latest poll is that of a head, and those whose head does not fit a reply.
-    asking_for_head: BTreeSet<FeedId>,
+    /// What each feed has been asked to poll in this round. A reply does not show that, so a feed
+    /// has one poll at a time.
+    polls: BTreeMap<FeedId, IdlePoll>,
+    /// The feeds whose head does not fit a reply, until they copy again.
     with_large_head: BTreeSet<FeedId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IdlePoll {
+    Anchor,
+    Head,
 }
 
 impl StaleLagLookups {
@@ -80,9 +88,12 @@ impl StaleLagLookups {
             if cx.conns.is_up(feed.parts.upstream.conn())
                 && has_stale_lag(&feed, cx.now)
                 && due_at.is_none_or(|at| *at <= cx.now)
-                && seen.insert((plan.key.clone(), topic.upstream.clone()))
             {
-                self.queued_requests.push_back((*id, topic_lookup_request(&topic.upstream)));
+                // A poll of the last round that has had no reply is lost.
+                self.polls.remove(id);
+                if seen.insert((plan.key.clone(), topic.upstream.clone())) {
+                    self.queued_requests.push_back((*id, topic_lookup_request(&topic.upstream)));
+                }
             }
         }
         for (source, _) in seen {
@@ -162,9 +173,10 @@ impl StaleLagLookups {
             let has_changed =
                 has_backlog && balance != before && history.ledger().is_read_log(info);
             match anchor_poll(feed.parts).filter(|_| has_changed) {
-                _ if feed.is_copying => {}
+                _ if feed.is_copying => _ = self.with_large_head.remove(id),
+                _ if self.polls.contains_key(id) => {}
                 Some(poll) => {
-                    self.asking_for_head.remove(id);
+                    self.polls.insert(*id, IdlePoll::Anchor);
                     self.queued_requests.push_back((*id, poll));
                 }
                 None => self.queue_head_poll(feed.parts),
@@ -179,23 +191,38 @@ impl StaleLagLookups {
         }
     }
 
+    /// Queues a lookup, unless another partition of the topic has just done so.
+    fn queue_lookup(&mut self, id: FeedId, name: &TopicName) {
+        let is_queued = matches!(
+            self.queued_requests.back(),
+            Some((_, Request::Topic { stream, topic }))
+                if *stream == name.stream && *topic == name.topic
+        );
+        if !is_queued {
+            self.queued_requests.push_back((id, topic_lookup_request(name)));
+        }
+    }
+
     fn queue_head_poll(&mut self, parts: &mut MirrorFeedComponents) {
         let id = parts.config.id;
         if !self.with_large_head.contains(&id) && parts.upstream.history_mut().poll_head() {
             let query = PartitionQuery::single_message(RequestPurpose::Poll, PollFrom::First);
-            self.asking_for_head.insert(id);
+            self.polls.insert(id, IdlePoll::Head);
             self.queued_requests.push_back((id, parts.config.poll_request(query)));
         }
     }
 
     /// Records that a reply was too large. That ends the connection, so no head is polled again.
     pub fn handle_too_large(&mut self, id: FeedId) {
-        self.with_large_head.extend(self.asking_for_head.take(&id));
+        if self.polls.remove(&id) == Some(IdlePoll::Head) {
+            self.with_large_head.insert(id);
+        }
     }
 
     /// Takes the reply to the poll of a feed's witness or of a head.
     pub fn handle_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
-        let is_head = self.asking_for_head.remove(&id);
+        let Some(poll) = self.polls.remove(&id) else { return };
+        let is_head = poll == IdlePoll::Head;
         let feed = cx.feeds.mirror_mut(id).map(|feed| feed.as_idle_feed_view());
         let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
@@ -208,8 +235,7 @@ impl StaleLagLookups {
         }
         // Only a lookup shows which log has followed one that has ended.
         if history.balance().ending != before || (is_head && history.ledger().has_losses()) {
-            let lookup = topic_lookup_request(&parts.config.topic.upstream);
-            self.queued_requests.push_back((id, lookup));
+            self.queue_lookup(id, &parts.config.topic.upstream);
         } else {
             self.queue_head_poll(parts);
         }
