@@ -194,6 +194,7 @@ impl Wires {
             self.record_send(world, number, ticket, request);
         }
         self.drive(world, number, |link, world| {
+            link.tap.handle_request(&world.sightings, ticket, request);
             link.client.send_call(now(world), ticket, request.clone(), limit, timeout);
         });
     }

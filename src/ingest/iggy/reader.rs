@@ -69,7 +69,7 @@ pub struct Reader {
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
-    /// What a witness knows of the messages before the cursor, until a poll has shown one.
+    /// What a witness or a read-ahead reply has shown of the messages before the cursor.
     pub(crate) saved_append_time: Option<AppendTime>,
     continuity: Continuity,
     /// The poll in flight.
@@ -679,7 +679,12 @@ impl Reader {
         let time = fetched.request_period.clone();
         let (count, bytes) = fetched.message_count_and_bytes;
         let (last_offset, last_message) = self.last_read()?;
+        if fetched.first_append_time.is_some_and(|it| self.is_too_new(it.offset, it.micros)) {
+            return None;
+        }
         let run = fetched.messages_after(last_offset, last_message)?;
+        let (micros, _) = run.last_append_time_and_message_len();
+        self.saved_append_time = Some(AppendTime { offset: run.next_offset() - 1, micros });
         // The reply may be older than others, so it must not lower the end or the time of its
         // confirmation.
         self.reported_end_offset = self.reported_end_offset.max(end);
@@ -737,6 +742,12 @@ impl Reader {
         ))
     }
 
+    /// Whether a message appended at `micros` is newer than the one that was read at `offset`.
+    fn is_too_new(&self, offset: u64, micros: u64) -> bool {
+        let own = self.append_time().filter(|it| it.offset == offset);
+        own.or(self.saved_append_time).is_some_and(|known| known.rules_out(offset, micros))
+    }
+
     /// Checks that a reply begins at the requested offset. If the poll read the last message again,
     /// checks that it is unchanged and removes it. Messages before a hole are kept, and the next
     /// poll finds the hole.
@@ -762,10 +773,7 @@ impl Reader {
             )));
         };
         let seen = run.first().map(|message| fingerprint(&message));
-        let own = self.append_time().filter(|it| it.offset == asked);
-        let known = own.or(self.saved_append_time);
-        let is_newer =
-            known.zip(appended_at).is_some_and(|(known, at)| known.rules_out(asked, at.0));
+        let is_newer = appended_at.is_some_and(|at| self.is_too_new(asked, at.0));
         if (seen != Some(expected) || is_newer) && !Sabotage::ForkNotNoticed.is_on() {
             self.other_message = seen.zip(appended_at);
             return Err(Outcome::OtherHistory(format!(

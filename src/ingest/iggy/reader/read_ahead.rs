@@ -8,6 +8,7 @@ use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Polled, Run};
 use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::sabotage::Sabotage;
+use crate::statefile::witness::AppendTime;
 use crate::time::Millis;
 
 /// The reply to a read-ahead poll. Its records are checked, and it waits for the reader's cursor to
@@ -15,6 +16,8 @@ use crate::time::Millis;
 #[derive(Debug)]
 pub(crate) struct ReadAheadReply {
     run: Run,
+    /// When the first message was appended. An equal message of another log is a newer one.
+    pub(super) first_append_time: Option<AppendTime>,
     /// The end offset of the log, as this reply reports it.
     pub(super) log_end_offset: u64,
     /// The time from the request to the arrival of the reply.
@@ -33,9 +36,17 @@ impl ReadAheadReply {
         scanned: Option<Box<Scanned>>,
     ) -> Option<ReadAheadReply> {
         let message_count_and_bytes = (polled.count, polled.records.len() as u64);
+        let appended_at = polled.first_appended_at();
         let run = polled.take_scanned(reader.record_verification, scanned).ok()??;
+        let offset = run.first_offset();
         let log_end_offset = polled.current_offset.saturating_add(1).max(run.next_offset());
-        Some(ReadAheadReply { run, log_end_offset, request_period, message_count_and_bytes })
+        Some(ReadAheadReply {
+            run,
+            first_append_time: appended_at.map(|micros| AppendTime { offset, micros }),
+            log_end_offset,
+            request_period,
+            message_count_and_bytes,
+        })
     }
 
     /// The memory that the reply needs in addition to its bytes on the wire; see
