@@ -41,7 +41,8 @@ pub(super) struct MigrateArgs {
     /// Leave these topics out; an empty pattern forgets those of earlier runs; repeatable
     #[arg(long, value_name = "STREAM/TOPIC")]
     exclude: Vec<String>,
-    /// Also move the offsets of this standalone consumer, given by name or numeric id; repeatable
+    /// Also move the offsets of this standalone consumer, given by name or numeric id; an empty
+    /// name forgets those of earlier runs; repeatable
     #[arg(long, value_name = "NAME")]
     consumer: Vec<String>,
     /// Create the users that the new cluster lacks; each line of the file is user:password

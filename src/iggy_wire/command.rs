@@ -157,8 +157,8 @@ pub enum Request {
     Grants { user: Arc<str> },
     /// Replaces all permissions of the user.
     SetGrants { user: Arc<str>, grants: Grants },
-    /// Creates an active user. "Exists" is 46.
-    CreateUser { user: Arc<str>, password: Secret, grants: Grants },
+    /// Creates an active user without permissions. "Exists" is 46.
+    CreateUser { user: Arc<str>, password: Secret },
     /// → [`Reply::Tokens`]: the personal access tokens of this session's user.
     Tokens,
     /// Only a stream that this program has created is ever deleted.

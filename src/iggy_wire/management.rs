@@ -167,11 +167,11 @@ pub(super) fn encode_body(
             codes::GET_USER_CODE
         }
         Request::Tokens => codes::GET_PERSONAL_ACCESS_TOKENS_CODE,
-        Request::CreateUser { user, password, grants } => {
+        Request::CreateUser { user, password } => {
             put_short(&mut body, "user name", user, 1)?;
             put_short(&mut body, "password", password.expose(), 1)?;
             body.put_u8(super::users::ACTIVE);
-            grants.encode(&mut body);
+            super::grants::Grants(None).encode(&mut body);
             0
         }
         Request::SetGrants { user, grants } => {

@@ -10,9 +10,10 @@ use super::clusters::MirrorClusters;
 use super::consumer_restart::is_shifted;
 use super::readiness;
 use crate::batch::TopicName;
+use crate::config::selection::is_placeholder;
 use crate::config::{Config, Credentials, MirrorPlan, TopicPlan};
 use crate::control::mirror::offsets::{OWN_PREFIX, Report, Rules};
-use crate::control::mirror::provision::options::{differences, options_for};
+use crate::control::mirror::provision::options::{differences, fits_limits, options_for};
 use crate::control::mirror::readiness::{IdCatalog, Mode, Names, catalog};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, or_refusal, try_side_by_side,
@@ -56,8 +57,8 @@ pub(crate) struct ClusterComparison<'a> {
 }
 
 impl ClusterComparison<'_> {
-    /// Syncs the offsets as `rules` allow and the grants as `mode` allows, and reports what remains.
-    /// Also returns the pass over the offsets.
+    /// Syncs the offsets as `rules` allow and the grants as `mode` allows, and reports what
+    /// remains. Also returns the pass over the offsets.
     pub async fn run(
         &self,
         both: &MirrorClusters,
@@ -97,7 +98,8 @@ impl ClusterComparison<'_> {
     /// Finds the topics that stay behind, and the streams and topics that have other ids.
     async fn catalogs(&self, both: &MirrorClusters) -> Result<CutoverReadiness, AdminError> {
         let (originals, copies) = monoio::join!(catalog(&both.up), catalog(&both.down));
-        let (originals, copies) = (originals?, copies?);
+        let originals = without_placeholders(originals?);
+        let copies = without_placeholders(copies?);
         let clusters = |it: &MirrorPlan| (it.from.key.clone(), it.to.key.clone());
         let mirrors = self.config.mirrors.iter().filter(|it| clusters(it) == clusters(self.source));
         let others = Vec::from_iter(mirrors.map(|it| readiness::names(it)));
@@ -183,8 +185,10 @@ impl ClusterComparison<'_> {
         let name = escaped(&topic.upstream);
         let syncs = plan.sync_topic_options.unwrap_or_else(|| !plan.topics.contains(topic));
         let mut report = CutoverReadiness::default();
+        let can_lower = copy.as_ref().is_some_and(|copy| takes_lower_limits(original, copy));
         for option in copy.iter().flat_map(|copy| differences(original, copy)) {
-            if !is_dry || option.why_kept(plan, syncs).is_some() {
+            let is_held_back = option.lowers_a_limit() && !can_lower;
+            if !is_dry || is_held_back || option.why_kept(plan, syncs).is_some() {
                 report.warn(ConcernKind::OptionsDiffer, format!("topic {name}: {option}"));
             }
         }
@@ -213,6 +217,14 @@ impl ClusterComparison<'_> {
     }
 }
 
+/// Whether the mirror gives the copy upstream's lower limits at once. It waits if they would delete
+/// messages, and a server refuses a size limit below the topic's segment size.
+fn takes_lower_limits(original: &TopicInfo, copy: &TopicInfo) -> bool {
+    let segment = copy.options.iter().find(|option| option.key == "segment_size");
+    let segment: u64 = segment.and_then(|option| option.value.parse().ok()).unwrap_or(0);
+    fits_limits(original, copy, wall()) && !(1..segment).contains(&original.max_size)
+}
+
 /// No token can be copied. One that has the same name is taken for a client's new token.
 pub(crate) fn missing_tokens(
     user: &str,
@@ -230,6 +242,15 @@ pub(crate) fn missing_tokens(
     report
 }
 
+/// A mirror that was killed may have left some. Its next start deletes them, which frees their ids.
+fn without_placeholders(mut catalog: IdCatalog) -> IdCatalog {
+    catalog.retain(|stream, (_, topics)| {
+        topics.retain(|topic, _| !is_placeholder(topic));
+        !is_placeholder(stream)
+    });
+    catalog
+}
+
 fn stream_ids(catalog: &IdCatalog) -> IdsByName<'_> {
     catalog.iter().map(|(name, (id, _))| (&**name, *id)).collect()
 }
@@ -244,8 +265,8 @@ fn compare_id(
     let holder = || there.iter().find(|(_, taken)| **taken == id);
     let contrast = match there.get(name) {
         Some(copy) if *copy != id => format!("and {copy} at the destination"),
-        None if let Some((other, _)) = holder() => {
-            format!("which {other:?} has at the destination")
+        None if let Some((taker, _)) = holder() => {
+            format!("which {taker:?} has at the destination")
         }
         _ => return,
     };

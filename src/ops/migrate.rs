@@ -57,6 +57,16 @@ const FOLLOW_PAUSE: Duration = Duration::from_secs(5);
 /// before that, and can tell the cause.
 const WATCHDOG_GRACE: Duration = Duration::from_secs(5);
 
+/// After the finish, these differences show that the new cluster is in use. Another pass would
+/// undo such changes.
+const TRACES_OF_USE: [ConcernKind; 5] = [
+    ConcernKind::GroupAhead,
+    ConcernKind::GroupOnlyAtDestination,
+    ConcernKind::Offsets,
+    ConcernKind::OptionsDiffer,
+    ConcernKind::Permissions,
+];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MigrationGoal {
     OnePass,
@@ -177,8 +187,9 @@ impl Migration<'_> {
         self.preview.users.create_missing(&mut self.connections, self.watchdog)?;
         if dir.is_cut_over()? {
             let (differences, offsets) = self.compare_clusters(Mode::NewUsers)?;
-            summary.differences = preview::lasting(differences);
-            if !self.reopen_for_news(offsets)? {
+            summary.differences = differences.clone();
+            if !self.reopen_for_news(offsets, &differences)? {
+                summary.differences = preview::lasting(differences);
                 self.take_stock(summary)?;
                 return self.finish(summary);
             }
@@ -281,7 +292,11 @@ impl Migration<'_> {
 
     /// Undoes the cutover if the old cluster has messages or consumer offsets that it has not
     /// moved, and returns whether it did. Fails if it is too late for that.
-    fn reopen_for_news(&mut self, offsets: Report) -> Result<bool, CommandFailure> {
+    fn reopen_for_news(
+        &mut self,
+        offsets: Report,
+        differences: &CutoverReadiness,
+    ) -> Result<bool, CommandFailure> {
         let now = copy::take_inventory(self.config, &mut self.connections)?;
         let behind = now.behind(&now).filter(|(_, log)| log.has_messages || log.position.is_none());
         let mut late = Vec::from_iter(behind.map(|((topic, id), log)| {
@@ -292,10 +307,11 @@ impl Migration<'_> {
         if late.is_empty() {
             return Ok(false);
         }
-        if self.has_client_written()? {
+        let has_traces = differences.obstacles.iter().any(|it| TRACES_OF_USE.contains(&it.kind));
+        if has_traces || self.has_client_written()? {
             let why = format!(
-                "the finish has not moved this: {}\nClients have written to the new cluster since, \
-                 so nothing more is copied. In {}, `tidegate tail old STREAM/TOPIC` can save late \
+                "the finish has not moved this: {}\nThe new cluster has been used since, so \
+                 nothing more is copied. In {}, `tidegate tail old STREAM/TOPIC` can save late \
                  messages.",
                 few(&late),
                 self.request.dir

@@ -275,6 +275,42 @@ fn a_user_who_is_created_after_the_finish_gets_its_permissions_and_no_other_chan
 }
 
 #[test]
+fn a_late_offset_does_not_undo_a_grant_that_was_given_after_the_finish() {
+    let Some(rig) = Rig::new() else { return };
+    Groups::at(&rig.old().address()).create(&rig.topic, "billing");
+    for cluster in [&rig.brokers.up, &rig.brokers.down] {
+        cluster.set_user("app", "secret", &[]).unwrap();
+    }
+    rig.says(&FINISH, 0, &[]);
+    rig.brokers.down.set_user("app", "secret", &["read_topic shop/orders"]).unwrap();
+    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
+    rig.says(&FINISH, 1, &["has not moved this: the offsets of", "has been used since"]);
+    assert!(rig.may_read("new", "app:secret"));
+}
+
+#[test]
+fn another_root_password_and_a_user_that_cannot_be_created_are_differences() {
+    let Some(rig) = Rig::new() else { return };
+    let rights = ["manage_streams", "manage_users"];
+    rig.brokers.down.set_user("iggy", "another", &rights).unwrap();
+    let to = format!("--to=iggy://iggy:another@{}", rig.copy().address());
+    let file = rig.passwords("nobody:secret");
+    let forecast = rig.json(&finish(&["--dry-run", &to, "--users", &file]), 1);
+    assert_eq!(kinds(&forecast), ["password_differs", "users_missing"], "{forecast}");
+}
+
+#[test]
+fn a_size_limit_that_an_existing_topic_cannot_take_shows_in_the_dry_run() {
+    let Some(rig) = Rig::new() else { return };
+    let clicks = TopicName::new("shop", "clicks");
+    let small = [("max_topic_size", "268435456"), ("segment_size", "16777216")];
+    rig.old().create_topic_with(&clicks, 1, &small);
+    rig.copy().create_topic(&rig.topic, PARTITIONS);
+    rig.copy().create_topic(&clicks, 1);
+    rig.says(&finish(&["--dry-run"]), 1, &["shop/clicks: max_topic_size is 256MiB upstream"]);
+}
+
+#[test]
 fn the_consumer_of_a_plain_poll_moves_without_being_named() {
     let Some(rig) = Rig::new() else { return };
     Groups::at(&rig.old().address()).store_as(&rig.topic, (STANDALONE, ""), 1, 49);
@@ -335,7 +371,7 @@ fn a_destination_with_other_messages_is_refused_before_anything_is_copied() {
     rig.says(&[], 1, &["shop/returns", "are swapped", "left out with --exclude"]);
     assert!(!rig.dir().exists());
     rig.says(&["--exclude", "shop/returns"], 0, &["Copied 200 messages"]);
-    let accepted = finish(&["--accept-risk", "topics_left_behind"]);
+    let accepted = finish(&["--accept-risk", "topics_left_behind,ids_differ"]);
     rig.says(&accepted, 0, &["topic shop/returns stays behind", "Moved 1 topic,"]);
     assert_eq!(rig.copy().end(&other, 0), 1);
 }
@@ -493,6 +529,8 @@ fn mistyped_names_show_in_the_dry_run() {
     let text =
         rig.says(&typos, 0, &["mailr\" has no offset upstream", "--exclude: ", "shop/ordrs"]);
     assert!(!text.contains("mailer"), "{text}");
+    rig.says(&finish(&["--consumer=mailr"]), 1, &["consumer_unknown", "--consumer ''"]);
+    rig.says(&finish(&["--consumer=", "--consumer=mailer"]), 0, &["1 consumer group."]);
 }
 
 #[test]

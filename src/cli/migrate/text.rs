@@ -82,24 +82,33 @@ pub(super) fn differences(report: &CutoverReadiness) -> Vec<String> {
 fn remedy(kind: ConcernKind) -> &'static str {
     use ConcernKind::*;
     match kind {
-        ConsumerUnknown => "and give the right name to --consumer",
-        CopiesDropped => "or let the old cluster remove those messages too",
+        ConsumerUnknown => "or forget all names with --consumer '', and give the right ones",
+        CopiesDropped => {
+            "if nobody needs those messages; or raise the topic's limits on the old cluster, and \
+             migrate to an empty one"
+        }
         GroupAhead | GroupOnlyAtDestination | Offsets => {
-            "or stop that consumer on the new cluster, and delete its offsets or its group there \
-             if only a test has used it"
+            "or, if only a test has used that consumer on the new cluster, stop it and delete its \
+             offsets there; a group that is deleted loses its id"
         }
         IdsDiffer => "if all clients use names; or migrate to an empty cluster",
         OffsetsShift => "if no client keeps offsets outside Iggy; the stored ones are translated",
-        OptionsDiffer => "or give the topic on the new cluster the same options",
-        PartitionCount | UnreadMissing => "or let the consumers read to the end on the old cluster",
-        PasswordDiffers => "if the client gets a new password; or correct the file of --users",
+        OptionsDiffer => {
+            "or set the option on the new cluster; if that is refused, delete the topic there \
+             while it is empty"
+        }
+        PartitionCount => "once the consumers have read to the end on the old cluster",
+        UnreadMissing => "or let the consumer read those messages on the old cluster",
+        PasswordDiffers => {
+            "if no client needs the old password; or correct it in --users or on the new cluster"
+        }
         Permissions | UsersOnlyAtDestination => "or correct that user's grants on the new cluster",
         PermissionsUnchecked | TopicsUnchecked | StreamsMissing => {
             "or name users in --from and --to who have the global permissions that are missing"
         }
         TokensMissing => "or create a token of that name on the new cluster, for its client",
         TopicsLeftBehind => "or copy all topics, with --include '*' --exclude ''",
-        UsersMissing => "or add a line user:password to a file, and name it with --users FILE",
+        UsersMissing => "or put user:password into --users FILE, and keep that user active",
         _ => "if that does no harm to the clients",
     }
 }

@@ -23,6 +23,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -62,6 +63,9 @@ pub(crate) const BUSY_PAUSES: [Duration; 5] = [
 /// each retry.
 const COMMAND_RESENDS: usize = 2;
 const RESEND_PAUSE: Duration = Duration::from_millis(250);
+
+/// How many calls of this process have succeeded. A command can tell by it that it is not stuck.
+pub(crate) static ANSWERED_CALLS: AtomicU64 = AtomicU64::new(0);
 
 /// The requests that can be made to one cluster. Any number of calls may be in progress at once.
 pub(crate) trait ClusterAdmin {
@@ -119,7 +123,10 @@ pub(crate) trait ClusterAdmin {
             self.outage().map_or(Ok(()), Err)?;
             let error = match self.await_majority().await {
                 Ok(()) => match attempt().await {
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) => {
+                        ANSWERED_CALLS.fetch_add(1, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
                     Err(cause) => AdminError::new(self.key(), cause),
                 },
                 // The comparison has made its own retries.

@@ -327,7 +327,10 @@ impl MigrationSettings {
         }
         let consumer =
             |name: &String| name.parse::<u32>().map_or_else(|_| literal(name), Value::from);
-        let named = self.consumers.iter().map(consumer);
+        if self.consumers.iter().any(String::is_empty) {
+            source.remove("standalone_consumers");
+        }
+        let named = self.consumers.iter().filter(|name| !name.is_empty()).map(consumer);
         for consumer in named.chain([DEFAULT_CONSUMER.into()]) {
             let known = source.entry("standalone_consumers").or_insert(Value::Array(Vec::new()));
             if let Some(known) = known.as_array_mut().filter(|it| !it.contains(&consumer)) {

@@ -13,7 +13,7 @@ use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, or_refusal, try_side_by_side,
 };
 use crate::iggy_wire::{Reply, Request, TopicInfo};
-use crate::ops::clusters::MirrorClusters;
+use crate::ops::clusters::{MirrorClusters, with_clusters};
 use crate::ops::cutover::summary::few;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::rebuild::lookup::{self, LookupAnswer, LookupRequest};
@@ -22,7 +22,7 @@ use crate::ops::rebuild::search::{Refusal, Verdict};
 use crate::ops::state::forget;
 use crate::ops::verify::{self, SavedEntries};
 use crate::os::clock::wall;
-use crate::statefile::LastMessage;
+use crate::statefile::{FeedState, LastMessage};
 
 #[derive(Default)]
 pub(super) struct OccupiedTopics {
@@ -85,21 +85,18 @@ async fn listed_topics(
 }
 
 /// Saves the positions at which the copies of these topics end, or fails without saving any.
-///
-/// A rebuild's search matches only the last messages of a copy. The position is taken to hold for
-/// all earlier ones too, which the comparison of the pass then proves.
 pub(super) fn adopt(config: &Config, topics: &[TopicPlan]) -> Result<(), CommandFailure> {
     let source = &MirrorPlan { topics: topics.to_vec(), ..directory::mirror(config)?.clone() };
     let accept = &BTreeMap::new();
     let wanted =
         LookupRequest { source, selection: None, accept, saved: &[], skips_new: true, quiet: true };
-    let mut entries = Vec::new();
+    let mut found = Vec::new();
     let mut unmatched = BTreeSet::new();
     for looked in lookup::look_up(config, wanted).map_err(|why| (Exit::Peer, why))? {
         let LookupAnswer::Searched(searched) = looked.answer else { continue };
-        let (end, offset, fingerprint) = match searched.verdict {
-            Verdict::Found { end, place, last, .. } => (end, place.offset, Some(last)),
-            Verdict::Refused(Refusal::TooFew { end, place }) => (end, place.offset, None),
+        let (end, place, fingerprint) = match searched.verdict {
+            Verdict::Found { end, place, last, .. } => (end, place, Some(last)),
+            Verdict::Refused(Refusal::TooFew { end, place }) => (end, place, None),
             Verdict::Refused(Refusal::NoAnswer { why, .. }) => return Err((Exit::Peer, why)),
             Verdict::Empty => continue,
             _ => {
@@ -108,11 +105,12 @@ pub(super) fn adopt(config: &Config, topics: &[TopicPlan]) -> Result<(), Command
             }
         };
         let mut entry = searched.identity.next_epoch(None);
+        let offset = place.offset;
         entry.position = offset + 1;
-        let shared = end.min(entry.position);
-        entry.deltas = OffsetMap::starting(entry.position - shared, end - shared).pieces().to_vec();
+        let matched = entry.position - place.from;
+        entry.deltas = OffsetMap::starting(place.from, end - matched).pieces().to_vec();
         entry.last = fingerprint.map(|fingerprint| LastMessage { offset, fingerprint });
-        entries.push(entry);
+        found.push((entry, end));
     }
     if !unmatched.is_empty() {
         let why = format!(
@@ -123,8 +121,34 @@ pub(super) fn adopt(config: &Config, topics: &[TopicPlan]) -> Result<(), Command
         );
         return Err((Exit::Findings, why));
     }
+    let entries = extend_maps(config, source, found)?;
     let (files, _) = verify::read_state(config, SOURCE)?;
     // The daemon moves the entries to their shards.
     let states = rewrite(&source.key, &files.of(SOURCE), &[], entries, |_| 0, wall().0);
     forget::write(&config.daemon.state_dir, &states).map_err(|why| (Exit::State, why))
+}
+
+/// Extends the offset map of each entry back to the start of its copy, whose end is given too. A
+/// search matches only the last messages, and the comparison of the pass proves the others.
+///
+/// If upstream has older messages than that start, it has skipped offsets, and the map stays short.
+fn extend_maps(
+    config: &Config,
+    source: &MirrorPlan,
+    found: Vec<(FeedState, u64)>,
+) -> Result<Vec<FeedState>, CommandFailure> {
+    let extended = with_clusters(config, source, async |both| {
+        try_side_by_side(found, async |(mut entry, end): (FeedState, u64)| {
+            let log = both.up.partition_at_any_node(&entry.upstream, entry.partition);
+            let log_start = log.log_start().await?;
+            let shared = end.min(entry.position);
+            let start = entry.position - shared;
+            if log_start >= start {
+                entry.deltas = OffsetMap::starting(start, end - shared).pieces().to_vec();
+            }
+            Ok(entry)
+        })
+        .await
+    });
+    extended.map_err(|error| (Exit::Peer, error.to_string()))
 }

@@ -153,8 +153,7 @@ impl MigrationPreview {
             "the offsets of named consumers outside groups, unless --consumer NAME adds them, \
              because Iggy cannot list these consumers"
                 .to_owned(),
-            "access tokens, which can be listed only for the users of --from and --users"
-                .to_owned(),
+            "passwords and access tokens, which are checked only for --from and --users".to_owned(),
         ];
         let mut add = |what: &str, topics: Vec<String>| {
             lines.extend((!topics.is_empty()).then(|| format!("{what} ({})", few(&topics))));

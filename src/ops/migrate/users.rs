@@ -10,10 +10,9 @@ use std::sync::Arc;
 use super::directory;
 use super::watchdog::Watchdog;
 use crate::config::{ClusterPlan, Config, Credentials, credential_problem};
-use crate::control::mirror::readiness::{grants, users};
+use crate::control::mirror::readiness::users;
 use crate::iggy_client::admin::{AdminError, ClusterAdmin};
 use crate::iggy_client::event::CallError;
-use crate::iggy_wire::grants::Grants;
 use crate::iggy_wire::users::TokenInfo;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::net::error::ConnFailure;
@@ -78,16 +77,32 @@ impl UserSurvey {
         watchdog: &Watchdog,
     ) -> Result<UserSurvey, CommandFailure> {
         let mut survey = UserSurvey::default();
+        let mirror = directory::mirror(config)?;
+        let own_login = login_of(&mirror.from);
+        if let Some(((user, old), (namesake, new))) = own_login.zip(login_of(&mirror.to))
+            && user == namesake
+            && old != new
+            && !passwords.contains_key(user)
+        {
+            let seen = format!("user {user:?} has one password in --from, and another in --to");
+            survey.differences.warn(ConcernKind::PasswordDiffers, seen);
+        }
         if passwords.is_empty() {
             return Ok(survey);
         }
-        let mirror = directory::mirror(config)?;
         let listed =
             connections.run(async |both| monoio::join!(users(&both.up), users(&both.down)));
         let mut originals = Vec::from_iter(listed.0.map_err(failed)?.into_values());
         let copies = listed.1.map_err(failed)?;
         originals.sort_by_key(|user| user.id);
-        for name in originals.into_iter().filter(|it| it.is_active).map(|it| it.name) {
+        originals.retain(|user| user.is_active);
+        for name in passwords.keys().filter(|name| !copies.contains_key(name.as_str())) {
+            if originals.iter().all(|user| user.name != *name) {
+                let seen = format!("user {name:?} of --users is inactive or unknown upstream");
+                survey.differences.warn(ConcernKind::UsersMissing, seen);
+            }
+        }
+        for name in originals.into_iter().map(|user| user.name) {
             let Some(password) = passwords.get(&name) else { continue };
             watchdog.note_progress();
             let mut try_on = |cluster: &ClusterPlan| {
@@ -103,10 +118,8 @@ impl UserSurvey {
             let copy = copies.get(&name);
             let new_tokens = if copy.is_some() { try_on(&mirror.to)? } else { None };
             let is_right = old_tokens.is_some() || accepted.contains(&ConcernKind::PasswordDiffers);
-            let is_compared_anyway = matches!(
-                &mirror.from.credentials, Credentials::Password { username, .. } if *username == name
-            );
-            if !is_compared_anyway {
+            // The comparison of the clusters lists the tokens of that user.
+            if own_login.is_none_or(|(user, _)| user != name.as_str()) {
                 let [old, new] = [old_tokens, new_tokens].map(Option::unwrap_or_default);
                 survey.differences.extend(missing_tokens(&format!("user {name:?}"), &old, &new));
             }
@@ -117,8 +130,7 @@ impl UserSurvey {
         Ok(survey)
     }
 
-    /// Each user gets its global permissions. The others name streams and topics, so the permission
-    /// sync adds them when those exist.
+    /// The permission sync then gives each user its rights, as far as they reach only copies.
     pub(super) fn create_missing(
         &self,
         connections: &mut MirrorConnections,
@@ -126,13 +138,9 @@ impl UserSurvey {
     ) -> Result<(), CommandFailure> {
         for (name, password) in &self.missing {
             watchdog.note_progress();
-            let created = connections.run(async |both| {
-                let grants = Grants::global(grants(&both.up, name).await?.global_flags());
-                let user = name.as_str().into();
-                both.down
-                    .call(&Request::CreateUser { user, password: password.clone(), grants })
-                    .await
-            });
+            let user = name.as_str().into();
+            let request = Request::CreateUser { user, password: password.clone() };
+            let created = connections.run(async |both| both.down.call(&request).await);
             // An attempt whose reply was lost may have created it.
             if let Err(error) = created
                 && !error.refusal().is_some_and(ServerError::is_exists)
@@ -141,6 +149,13 @@ impl UserSurvey {
             }
         }
         Ok(())
+    }
+}
+
+fn login_of(cluster: &ClusterPlan) -> Option<(&str, &Secret)> {
+    match &cluster.credentials {
+        Credentials::Password { username, password } => Some((username.as_str(), password)),
+        Credentials::Token(_) => None,
     }
 }
 

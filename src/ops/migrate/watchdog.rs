@@ -3,12 +3,17 @@
 //! A request times out only when its server is silent, so a server that sends a reply byte by byte
 //! blocks the command's thread for ever. Ending the process is safe, because a migration survives a
 //! kill at any point.
+//!
+//! A long step makes progress while its calls are answered at a mean rate of one per second.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+
+use crate::iggy_client::admin::ANSWERED_CALLS;
 
 /// The pause between two looks at the progress.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -25,15 +30,22 @@ impl Watchdog {
         std::thread::spawn(move || {
             let mut bar = ProgressBar::hidden();
             let mut moved_at = Instant::now();
+            let answered = || ANSWERED_CALLS.load(Ordering::Relaxed);
+            let mut answered_before = answered();
             while moved_at.elapsed() < limit {
                 let position = bar.position();
                 match receiver.recv_timeout(INTERVAL) {
                     Ok(next) => bar = next.unwrap_or(bar),
-                    Err(RecvTimeoutError::Timeout) if bar.position() == position => continue,
-                    Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
+                    Err(RecvTimeoutError::Timeout) => {
+                        let is_busy = answered() - answered_before >= limit.as_secs();
+                        if !is_busy && bar.position() == position {
+                            continue;
+                        }
+                    }
                 }
                 moved_at = Instant::now();
+                answered_before = answered();
             }
             on_stall();
         });

@@ -94,7 +94,7 @@ pub(crate) fn differences(upstream: &TopicInfo, destination: &TopicInfo) -> Vec<
 }
 
 /// Whether the destination would keep all its messages for now, if it had upstream's limits.
-pub(super) fn fits_limits(upstream: &TopicInfo, destination: &TopicInfo, now: UnixMicros) -> bool {
+pub(crate) fn fits_limits(upstream: &TopicInfo, destination: &TopicInfo, now: UnixMicros) -> bool {
     let TopicInfo { message_expiry, max_size, .. } = *upstream;
     let limited = TopicInfo { message_expiry, max_size, ..destination.clone() };
     destination.is_unwritten() || !limited.may_have_removed_any(now)

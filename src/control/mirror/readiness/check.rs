@@ -23,7 +23,7 @@ pub(crate) enum Mode<'a> {
     Dry,
     /// Makes each change if the function still allows it.
     Apply(&'a dyn Fn() -> bool),
-    /// Changes only the grants of new users, because the clients have moved.
+    /// Changes only the users that have no grants yet, because the clients have moved.
     NewUsers,
 }
 
@@ -258,7 +258,8 @@ impl Check<'_> {
         let syncs = self.plan.sync_permissions;
         let mut report = CutoverReadiness::default();
         let is_after_move = matches!(self.mode, Mode::NewUsers);
-        let is_due = syncs && (!is_after_move || user.is_new(granted));
+        let is_new = *granted == Grants(None).normalized();
+        let is_due = syncs && (!is_after_move || is_new);
         let wanted = is_due.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
             user.compare(granted, syncs, &mut report);
@@ -363,7 +364,7 @@ pub(crate) async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, User
     }
 }
 
-pub(crate) async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
+async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
     match cluster.call(&Request::Grants { user: user.into() }).await? {
         Reply::Grants(grants) => Ok(grants.normalized()),
         _ => Err(AdminError::unexpected_reply(cluster.key())),

@@ -12,6 +12,6 @@ pub(in crate::control) mod task;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::check::{Check, Mode, catalog, grants, users};
+pub(crate) use self::check::{Check, Mode, catalog, users};
 pub(crate) use self::id_map::IdCatalog;
 pub(crate) use self::names::Names;

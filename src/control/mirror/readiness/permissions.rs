@@ -124,12 +124,6 @@ impl User<'_> {
         report.add(is_obstacle, ConcernKind::Permissions, seen).advise(fix);
     }
 
-    /// Whether the grants `here` are those of a user that has just been created.
-    pub fn is_new(&self, here: &Grants) -> bool {
-        let first_flags = [Default::default(), self.upstream.global_flags()];
-        here.entries().is_empty() && first_flags.contains(&here.global_flags())
-    }
-
     /// Whether upstream has every global permission, and every right on a copy, that the user has
     /// `here`.
     pub fn has_moved(&self, here: &Grants) -> bool {
