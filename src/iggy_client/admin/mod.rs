@@ -48,6 +48,7 @@ use crate::iggy_wire::management::{Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::iggy::evidence::TopicScope;
 use crate::net::resolve::Resolver;
+use crate::os::clock::Clock;
 
 /// The back-off for a request that a busy server refuses: one pause before each retry. After the
 /// last retry, the refusal is returned.
@@ -62,6 +63,8 @@ pub(crate) const BUSY_PAUSES: [Duration; 5] = [
 /// each retry.
 const COMMAND_RESENDS: usize = 2;
 const RESEND_PAUSE: Duration = Duration::from_millis(250);
+/// See [`ClusterAdmin::is_near`].
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(10);
 
 /// The requests that can be made to one cluster. Any number of calls may be in progress at once.
 pub(crate) trait ClusterAdmin {
@@ -80,6 +83,11 @@ pub(crate) trait ClusterAdmin {
     /// Whether this client sends changes of metadata, such as joining a group, one at a time
     /// instead of concurrently.
     fn serializes_changes(&self) -> bool {
+        false
+    }
+
+    /// Whether the cluster answers so fast that hundreds of requests can be made one by one.
+    async fn is_near(&self) -> bool {
         false
     }
 
@@ -463,6 +471,14 @@ impl ClusterAdmin for AdminClient {
 
     fn serializes_changes(&self) -> bool {
         self.needs_logout()
+    }
+
+    /// It times a request, because behind a proxy the kernel knows only a part of the path.
+    async fn is_near(&self) -> bool {
+        let clock = Clock::start();
+        let sent_at = clock.now().mono;
+        self.attempt(&Request::Ping).await.is_ok()
+            && clock.now().mono.since(sent_at) <= NEAR_ROUND_TRIP
     }
 
     fn connection(&self) -> Option<u64> {

@@ -248,6 +248,18 @@ fn an_older_account_loses_only_rights_that_upstream_has_shown() {
 }
 
 #[test]
+fn the_destinations_own_administrator_keeps_its_rights() {
+    let Some(both) = Loopbacks::start("the destination's administrator") else { return };
+    let mut rig = standby(&both.pair, 5);
+    rig.config = rig.config.clone().source("sync_permissions", true);
+    both.up.set_user("ops", "secret", &["read_streams"]).unwrap();
+    both.down.set_user("ops", "secret", &["read_streams", "manage_users"]).unwrap();
+    rig.mirror().stop();
+    rig.says(&CUTOVER, 0, &["has the global manage_users", "never have been moved"]);
+    assert_eq!(both.down.requests(codes::UPDATE_PERMISSIONS_CODE), 0);
+}
+
+#[test]
 fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
     let Some(both) = Loopbacks::start("empty streams") else { return };
     let mut rig = Rig::new(&both.pair, 1, 5);

@@ -54,6 +54,8 @@ pub(super) struct CreationTurn<'a, A> {
     destination: &'a A,
     unswept: OwnedMutexGuard<UnsweptScopes>,
     spaces: BTreeMap<IdScope, IdSpace>,
+    /// Whether each creation waits for the reply to the one before.
+    is_lockstep: bool,
 }
 
 impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
@@ -62,7 +64,7 @@ impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
         let key = destination.key().clone();
         let lock = TURNS.with_borrow_mut(|turns| turns.entry(key).or_default().clone());
         let unswept = lock.lock_owned().await;
-        CreationTurn { upstream, destination, unswept, spaces: BTreeMap::new() }
+        CreationTurn { upstream, destination, unswept, spaces: BTreeMap::new(), is_lockstep: false }
     }
 
     pub fn has_listed(&self, scope: &IdScope) -> bool {
@@ -71,12 +73,15 @@ impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
 
     /// Lists these scopes on both clusters. It fails only if a cluster is unavailable.
     pub async fn list(&mut self, scopes: BTreeSet<IdScope>) -> Result<(), AdminError> {
+        let needs_timing = !self.is_lockstep && !scopes.is_empty();
+        let is_near = async { needs_timing && self.destination.is_near().await };
         let listed = try_side_by_side(scopes, async |scope| {
             let space = IdSpace::list(self.upstream, self.destination, scope.clone()).await?;
             Ok((scope, space))
         });
-        let listed = listed.await?;
-        self.spaces.extend(listed);
+        let (is_near, listed) = monoio::join!(is_near, listed);
+        self.is_lockstep |= is_near || self.destination.serializes_changes();
+        self.spaces.extend(listed?);
         Ok(())
     }
 
@@ -91,9 +96,10 @@ impl<'a, A: ClusterAdmin> CreationTurn<'a, A> {
         calls: &BTreeMap<ScopedName, Request>,
     ) -> BTreeMap<ScopedName, Answer> {
         let destination = self.destination;
+        let window = if self.is_lockstep { 1 } else { MAX_PIPELINED_CHANGES };
         let answers = side_by_side(&mut self.spaces, async |(scope, space)| {
             let own = calls.iter().filter(|((of, _), _)| of == scope);
-            space.create(destination, own.collect()).await
+            space.create(destination, own.collect(), window).await
         });
         let answers = answers.await.into_iter().flatten().collect();
         let unswept = self.spaces.iter().filter(|(_, space)| space.has_had_placeholders);

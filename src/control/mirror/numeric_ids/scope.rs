@@ -7,7 +7,7 @@ use super::change_all;
 use crate::config::selection::is_placeholder;
 use crate::iggy_client::admin::{AdminError, ClusterAdmin};
 use crate::iggy_wire::users::Ids;
-use crate::iggy_wire::{Reply, Request, TopicInfo};
+use crate::iggy_wire::{Reply, Request};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum IdScope {
@@ -56,16 +56,15 @@ impl IdScope {
         &self,
         cluster: &impl ClusterAdmin,
     ) -> Result<BTreeSet<String>, AdminError> {
-        let mut names = self.empty(cluster, |topic| topic.partitions_count == 0).await?;
+        let mut names = self.empty(cluster).await?;
         names.retain(|name| is_placeholder(name));
         Ok(names)
     }
 
-    /// The names of the streams without topics, or of the topics for which `is_empty` holds.
+    /// The names of the streams without topics, or of the topics without partitions.
     pub(super) async fn empty(
         &self,
         cluster: &impl ClusterAdmin,
-        is_empty: fn(&TopicInfo) -> bool,
     ) -> Result<BTreeSet<String>, AdminError> {
         let list = match self.clone() {
             IdScope::Streams => Request::Streams,
@@ -75,7 +74,11 @@ impl IdScope {
             Reply::Streams(all) => {
                 Ok(all.into_iter().filter(|it| it.topics == 0).map(|it| it.name).collect())
             }
-            Reply::Topics(all) => Ok(all.into_iter().filter(is_empty).map(|it| it.name).collect()),
+            Reply::Topics(all) => Ok(all
+                .into_iter()
+                .filter(|it| it.partitions_count == 0)
+                .map(|it| it.name)
+                .collect()),
             _ => Err(AdminError::unexpected_reply(cluster.key())),
         }
     }

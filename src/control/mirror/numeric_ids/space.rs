@@ -1,17 +1,15 @@
 //! Tracks which ids of one scope the destination has given out, and creates objects at chosen ids.
 //!
-//! Changes are sent without waiting for each reply, so the id of a refused creation would go to the
-//! next one. Nothing is therefore sent behind a topic whose options the server has not accepted
-//! before. A server also refuses any change while it commits another client's. What has got a wrong
-//! id behind such a refusal is deleted while it is still empty, and created again.
+//! Changes for a distant cluster are sent without waiting for each reply, so the id of a refused
+//! creation would go to the next one. Nothing is therefore sent behind a topic whose options the
+//! server has not accepted before. A server may also refuse any change while it commits another
+//! client's. A stream or placeholder that has got a wrong id behind such a refusal is deleted and
+//! created again. A topic keeps the wrong id, because it may already hold a client's message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{
-    Answer, IdScope, MAX_PIPELINED_CHANGES, MAX_PLACEHOLDERS, ScopedName, placeholder,
-    unless_refused,
-};
+use super::{Answer, IdScope, MAX_PLACEHOLDERS, ScopedName, placeholder, unless_refused};
 use crate::config::selection::is_placeholder;
 use crate::iggy_client::admin::{AdminError, BUSY_PAUSES, ClusterAdmin, side_by_side};
 use crate::iggy_client::event::{CallError, Failure};
@@ -85,17 +83,18 @@ impl IdSpace {
         self.originals.get(name).copied().unwrap_or(u32::MAX)
     }
 
-    /// Creates objects in the order of their ids.
+    /// Creates objects in the order of their ids, with at most `window` changes in flight.
     pub async fn create(
         &mut self,
         destination: &impl ClusterAdmin,
         mut wanted: Vec<(&ScopedName, &Request)>,
+        window: usize,
     ) -> BTreeMap<ScopedName, Answer> {
         wanted.sort_by_key(|((_, name), _)| self.rank(name));
         let mut answers = BTreeMap::new();
         let mut pauses = BUSY_PAUSES.into_iter();
         while !wanted.is_empty() {
-            let outcome = self.create_next(destination, &wanted, &mut answers).await;
+            let outcome = self.create_next(destination, &wanted, window, &mut answers).await;
             wanted.retain(|(key, _)| !answers.contains_key(*key));
             let Err(error) = outcome else { continue };
             if let (CallError::Failed(Failure::Refused(_)), Some(pause)) = (&error, pauses.next()) {
@@ -117,6 +116,7 @@ impl IdSpace {
         &mut self,
         destination: &impl ClusterAdmin,
         wanted: &[(&ScopedName, &Request)],
+        window: usize,
         answers: &mut BTreeMap<ScopedName, Answer>,
     ) -> Result<(), CallError> {
         let mut changes = Vec::new();
@@ -137,7 +137,7 @@ impl IdSpace {
             }
         }
         let mut replies = Vec::new();
-        let outcome = self.send(destination, &changes, &mut replies).await;
+        let outcome = self.send(destination, &changes, window, &mut replies).await;
         for (key, place, untried) in creations.into_iter().filter(|it| it.1 < replies.len()) {
             let mut answer = replies[place].clone();
             match answer {
@@ -160,9 +160,9 @@ impl IdSpace {
         &self,
         destination: &impl ClusterAdmin,
         changes: &[Change],
+        window: usize,
         replies: &mut Vec<Answer>,
     ) -> Result<(), CallError> {
-        let window = if destination.serializes_changes() { 1 } else { MAX_PIPELINED_CHANGES };
         for part in changes.chunks(window) {
             let answers = side_by_side(part, async |it| destination.attempt(&it.call).await).await;
             let mut answers = part.iter().zip(answers);
@@ -181,7 +181,7 @@ impl IdSpace {
         Ok(())
     }
 
-    /// Deletes what these changes have just created under a wrong id, if nobody has used it.
+    /// Deletes what these changes have just created under a wrong id, if it cannot hold a message.
     async fn undo(
         &self,
         destination: &impl ClusterAdmin,
@@ -190,10 +190,8 @@ impl IdSpace {
         if changes.is_empty() || self.originals.is_empty() {
             return Ok(());
         }
-        let (ids, empty) = monoio::join!(
-            self.scope.ids(destination),
-            self.scope.empty(destination, |topic| topic.messages_count == 0)
-        );
+        let (ids, empty) =
+            monoio::join!(self.scope.ids(destination), self.scope.empty(destination));
         let is_misplaced = |(id, name): &(u32, String)| {
             changes.iter().any(|it| *it.name == **name && it.id != *id)
         };

@@ -20,6 +20,7 @@ struct Servers {
     changes_left: Option<usize>,
     /// After each of these numbers of changes, the server is too busy for one.
     busy_after: BTreeSet<usize>,
+    is_near: bool,
     changes: usize,
     round_trips: usize,
 }
@@ -72,7 +73,10 @@ impl Servers {
                 let id = (0..u32::MAX).find(|id| !listed.contains_key(id)).unwrap();
                 self.down.insert(id, (topic.to_string(), *partitions));
             }
-            Request::DeleteTopic { topic, .. } => self.down.retain(|_, it| *it.0 != **topic),
+            Request::DeleteTopic { topic, .. } => {
+                assert!(listed.values().all(|it| *it.0 != **topic || it.1 == 0), "{topic}");
+                self.down.retain(|_, it| *it.0 != **topic);
+            }
             other => panic!("{other:?}"),
         }
         assert_eq!(side, 1, "upstream is only read");
@@ -93,8 +97,10 @@ impl Servers {
             let key = (scope.clone(), topic.clone());
             (key, Request::CreateTopic { stream: "s".into(), topic, partitions: 1, options })
         };
+        let is_near = self.is_near;
         let work = async {
             let mut turn = CreationTurn::begin(up, down).await;
+            turn.is_lockstep = is_near;
             turn.list([scope.clone()].into()).await.unwrap();
             let mut failed = Vec::new();
             for batch in batches {
@@ -139,7 +145,8 @@ fn topics_get_their_ids_in_any_order_and_after_an_interruption_or_a_busy_server_
         assert_eq!(servers.down, servers.up, "seed {seed}");
 
         let busy_after = (0..3).map(|_| rng.usize(..40)).collect();
-        let mut servers = Servers { up: servers.up, busy_after, ..Servers::default() };
+        let mut servers =
+            Servers { up: servers.up, busy_after, is_near: true, ..Servers::default() };
         assert_eq!(servers.create(&batches), [""; 0], "seed {seed}");
         assert_eq!(servers.down, servers.up, "seed {seed}");
     }
@@ -153,6 +160,17 @@ fn only_holes_cost_requests_and_hundreds_of_topics_take_few_round_trips() {
     assert_eq!(servers.down, servers.up);
     assert_eq!(servers.changes, 500 + 2 * 100);
     assert!(servers.round_trips <= 16, "{}", servers.round_trips);
+}
+
+#[test]
+fn a_distant_busy_server_gets_every_topic_and_keeps_no_placeholder() {
+    let names = |all: &Topics| BTreeSet::from_iter(all.values().cloned());
+    for change in 0..16 {
+        let up = topics((0..12).filter(|id| id % 3 != 1));
+        let mut servers = Servers { up, busy_after: [change].into(), ..Servers::default() };
+        assert_eq!(servers.create_all(), [""; 0]);
+        assert_eq!(names(&servers.down), names(&servers.up), "busy after {change} changes");
+    }
 }
 
 #[test]

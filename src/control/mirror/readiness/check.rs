@@ -231,8 +231,9 @@ impl Check<'_> {
     }
 
     /// Whether the user's rights at the destination are known to have been upstream's too. An
-    /// account that is older than upstream's is the original, as after a failback. Its rights count
-    /// as moved only once upstream has shown them all.
+    /// account that is older than upstream's is the original, as after a failback, and one with
+    /// administrative rights of its own belongs to the destination. The rights of these count as
+    /// moved only once upstream has shown them all.
     fn has_moved(
         &self,
         user: &User<'_>,
@@ -240,7 +241,8 @@ impl Check<'_> {
         granted: &Grants,
     ) -> bool {
         let key = (upstream.name.clone(), upstream.created_at);
-        if here.created_at >= upstream.created_at || user.has_moved(granted) {
+        let is_copy = here.created_at >= upstream.created_at && !user.administers_more(granted);
+        if is_copy || user.has_moved(granted) {
             self.moved_users.borrow_mut().insert(key.clone());
         }
         self.moved_users.borrow().contains(&key)

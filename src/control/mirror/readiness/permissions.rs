@@ -139,6 +139,12 @@ impl User<'_> {
             && !self.id_map.all().filter(|it| it.is_copy).any(exceeds)
     }
 
+    /// Whether the user may administer the destination in a way that it may not upstream.
+    pub fn administers_more(&self, here: &Grants) -> bool {
+        let flags = self.upstream.global_flags().into_iter().zip(here.global_flags());
+        flags.take(ADMINISTRATIVE).any(|(up, down)| down && !up)
+    }
+
     fn exceeds(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {
         allows(here, right, place.here) && !allows(self.upstream, right, place.upstream)
     }
