@@ -23,6 +23,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -48,6 +49,7 @@ use crate::iggy_wire::management::{Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::iggy::evidence::TopicScope;
 use crate::net::resolve::Resolver;
+use crate::os::clock::Clock;
 
 /// The back-off for a request that a busy server refuses: one pause before each retry. After the
 /// last retry, the refusal is returned.
@@ -62,6 +64,11 @@ pub(crate) const BUSY_PAUSES: [Duration; 5] = [
 /// each retry.
 const COMMAND_RESENDS: usize = 2;
 const RESEND_PAUSE: Duration = Duration::from_millis(250);
+/// See [`ClusterAdmin::is_near`].
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(10);
+
+/// How many calls of this process have succeeded. A command can tell by it that it is not stuck.
+pub(crate) static ANSWERED_CALLS: AtomicU64 = AtomicU64::new(0);
 
 /// The requests that can be made to one cluster. Any number of calls may be in progress at once.
 pub(crate) trait ClusterAdmin {
@@ -80,6 +87,11 @@ pub(crate) trait ClusterAdmin {
     /// Whether this client sends changes of metadata, such as joining a group, one at a time
     /// instead of concurrently.
     fn serializes_changes(&self) -> bool {
+        false
+    }
+
+    /// Whether the cluster answers so fast that hundreds of requests can be made one by one.
+    async fn is_near(&self) -> bool {
         false
     }
 
@@ -119,7 +131,10 @@ pub(crate) trait ClusterAdmin {
             self.outage().map_or(Ok(()), Err)?;
             let error = match self.await_majority().await {
                 Ok(()) => match attempt().await {
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) => {
+                        ANSWERED_CALLS.fetch_add(1, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
                     Err(cause) => AdminError::new(self.key(), cause),
                 },
                 // The comparison has made its own retries.
@@ -463,6 +478,14 @@ impl ClusterAdmin for AdminClient {
 
     fn serializes_changes(&self) -> bool {
         self.needs_logout()
+    }
+
+    /// It times a request, because behind a proxy the kernel knows only a part of the path.
+    async fn is_near(&self) -> bool {
+        let clock = Clock::start();
+        let sent_at = clock.now().mono;
+        self.attempt(&Request::Ping).await.is_ok()
+            && clock.now().mono.since(sent_at) <= NEAR_ROUND_TRIP
     }
 
     fn connection(&self) -> Option<u64> {

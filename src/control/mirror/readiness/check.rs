@@ -23,7 +23,7 @@ pub(crate) enum Mode<'a> {
     Dry,
     /// Makes each change if the function still allows it.
     Apply(&'a dyn Fn() -> bool),
-    /// Changes only the grants of new users, because the clients have moved.
+    /// Changes only the users that have no grants yet, because the clients have moved.
     NewUsers,
 }
 
@@ -231,8 +231,9 @@ impl Check<'_> {
     }
 
     /// Whether the user's rights at the destination are known to have been upstream's too. An
-    /// account that is older than upstream's is the original, as after a failback. Its rights count
-    /// as moved only once upstream has shown them all.
+    /// account that is older than upstream's is the original, as after a failback, and one with
+    /// administrative rights of its own belongs to the destination. The rights of these count as
+    /// moved only once upstream has shown them all.
     fn has_moved(
         &self,
         user: &User<'_>,
@@ -240,7 +241,8 @@ impl Check<'_> {
         granted: &Grants,
     ) -> bool {
         let key = (upstream.name.clone(), upstream.created_at);
-        if here.created_at >= upstream.created_at || user.has_moved(granted) {
+        let is_copy = here.created_at >= upstream.created_at && !user.administers_more(granted);
+        if is_copy || user.has_moved(granted) {
             self.moved_users.borrow_mut().insert(key.clone());
         }
         self.moved_users.borrow().contains(&key)
@@ -258,7 +260,8 @@ impl Check<'_> {
         let syncs = self.plan.sync_permissions;
         let mut report = CutoverReadiness::default();
         let is_after_move = matches!(self.mode, Mode::NewUsers);
-        let is_due = syncs && (!is_after_move || user.is_new(granted));
+        let is_new = *granted == Grants(None).normalized();
+        let is_due = syncs && (!is_after_move || is_new);
         let wanted = is_due.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
             user.compare(granted, syncs, &mut report);
@@ -363,7 +366,7 @@ pub(crate) async fn users(cluster: &AdminClient) -> Result<BTreeMap<String, User
     }
 }
 
-pub(crate) async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
+async fn grants(cluster: &AdminClient, user: &str) -> Result<Grants, AdminError> {
     match cluster.call(&Request::Grants { user: user.into() }).await? {
         Reply::Grants(grants) => Ok(grants.normalized()),
         _ => Err(AdminError::unexpected_reply(cluster.key())),

@@ -124,12 +124,6 @@ impl User<'_> {
         report.add(is_obstacle, ConcernKind::Permissions, seen).advise(fix);
     }
 
-    /// Whether the grants `here` are those of a user that has just been created.
-    pub fn is_new(&self, here: &Grants) -> bool {
-        let first_flags = [Default::default(), self.upstream.global_flags()];
-        here.entries().is_empty() && first_flags.contains(&here.global_flags())
-    }
-
     /// Whether upstream has every global permission, and every right on a copy, that the user has
     /// `here`.
     pub fn has_moved(&self, here: &Grants) -> bool {
@@ -137,6 +131,12 @@ impl User<'_> {
         let exceeds = |place| rights(place).iter().any(|it| self.exceeds(here, it.0, place));
         flags.all(|(up, down)| up || !down)
             && !self.id_map.all().filter(|it| it.is_copy).any(exceeds)
+    }
+
+    /// Whether the user may administer the destination in a way that it may not upstream.
+    pub fn administers_more(&self, here: &Grants) -> bool {
+        let flags = self.upstream.global_flags().into_iter().zip(here.global_flags());
+        flags.take(ADMINISTRATIVE).any(|(up, down)| down && !up)
     }
 
     fn exceeds(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {
