@@ -5,8 +5,8 @@
 //! connection ends. The byte follows once the send before has been acked at its expected offset.
 //!
 //! That ack must show that the staged send is at the leader too. A connection is therefore used
-//! only if it leads to the feed's own node, shows the feed's topic, and was up before the acked send
-//! left. A server that has restarted, and may have lost messages, cannot be behind it.
+//! only if it leads to the feed's own node, shows the feed's topic, and was up before the acked
+//! send left. A server that has restarted, and may have lost messages, cannot be behind it.
 //!
 //! The number of staged sends rises while their connections' windows limit them, and otherwise
 //! falls to none. That replaces pacing for them. Their bytes stay in the buffers of their polls,
