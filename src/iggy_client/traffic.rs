@@ -178,7 +178,7 @@ async fn write_all(shared: &Rc<ConnState>, socket: &SocketHandle, stream: &mut S
             Err(error) => task.fail(ConnFailure::Lost(error.to_string())),
         }
         if let Some(fd) = task.fd().filter(|_| !batch.is_empty() && !task.is_ending()) {
-            socket.window_meter.borrow_mut().iter_mut().for_each(WindowMeter::handle_partial_write);
+            socket.window_meter.borrow_mut().iter_mut().for_each(WindowMeter::sample);
             tcp::await_room_in_send_buffer(fd).await;
         }
     }

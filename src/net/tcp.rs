@@ -150,6 +150,19 @@ pub(crate) fn round_trip(fd: RawFd) -> Option<TcpRoundTrip> {
     Some(TcpInfo::of(fd)?.round_trip())
 }
 
+/// The bytes per second that the peer has acknowledged in the latest busy round trip, or 0.
+pub(crate) fn delivery_rate(fd: RawFd) -> u64 {
+    TcpInfo::of(fd).map_or(0, |info| info.u64_at(160))
+}
+
+/// The most bytes that the peer's receive window and our send buffer allow in flight. Returns
+/// `None` if the peer's window is closed, or the kernel is older than 5.4 and does not report it.
+pub(crate) fn window(fd: RawFd) -> Option<u64> {
+    let peer_window = TcpInfo::of(fd)?.u32_at(228);
+    let (capacity, _) = send_buffer(fd)?;
+    (peer_window > 0).then_some(peer_window.min(capacity))
+}
+
 /// The counters since the socket was opened.
 pub(crate) fn counters(fd: RawFd) -> Option<TcpCounters> {
     let info = TcpInfo::of(fd)?;
@@ -262,6 +275,8 @@ mod tests {
             seen.peer_window_full_micros > 0 && seen.sending_micros >= seen.peer_window_full_micros,
             "{seen:?}"
         );
+        assert!(delivery_rate(fd) > 0);
+        assert!(window(peer.as_raw_fd()).is_some_and(|bytes| bytes > 1024));
         peer.read_exact(&mut [0]).unwrap();
     }
 }

@@ -32,8 +32,9 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::time::Millis;
 
-/// How many sends a feed stages at first, and at most.
-const FIRST_DEPTH: usize = 2;
+/// How many sends a feed stages at first, and at most. The first send of a new connection is slow
+/// and holds up the later ones, so most connections begin together.
+const FIRST_DEPTH: usize = 4;
 const MAX_DEPTH: usize = 5;
 /// While a feed stages, a send has this part of the shard's buffers. They also have to hold the
 /// outstanding send, the one that is being collected, and a poll.
@@ -235,7 +236,8 @@ pub(super) fn handle_outcome(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>
         && !ctx.conns.paced_paths.is_link_saturated(slot.pacing_path)
         && ctx.now.mono >= staging.paused_until;
     staging.depth = match is_window_limit && is_large && may_stage {
-        true => (staging.depth + 1).clamp(FIRST_DEPTH, MAX_DEPTH),
+        true if staging.depth == 0 => FIRST_DEPTH,
+        true => MAX_DEPTH.min(staging.depth + 1),
         false => staging.depth.saturating_sub(1),
     };
     if !is_ack && !staging.conns.is_empty() {
