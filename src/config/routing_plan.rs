@@ -99,8 +99,8 @@ pub enum Durability {
 pub struct AdmissionPlan {
     /// Which list decides.
     pub mode: AdmissionMode,
-    /// Its entries; empty in mode `open`. Those with a `*` come first, and the others are sorted, so
-    /// that a long list can be searched.
+    /// Its entries; empty in mode `open`. Those with a `*` come first, and the others are sorted,
+    /// so that a long list can be searched.
     pub entries: Vec<DestinationPattern>,
     /// Most live destinations, whatever the mode. Default 256.
     pub max_destinations: u32,

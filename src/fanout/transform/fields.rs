@@ -18,8 +18,8 @@ use crate::config::{
 };
 use crate::time::UnixMicros;
 
-/// Applies one field transform to one payload. Its methods leave bytes in `out` only if they replace
-/// a value. Their parameter `arrays` is the number of arrays that enclose the value.
+/// Applies one field transform to one payload. Its methods leave bytes in `out` only if they
+/// replace a value. Their parameter `arrays` is the number of arrays that enclose the value.
 pub(super) struct FieldEditor<'s> {
     pub scanner: &'s mut JsonScanner,
     /// Spare buffers. Each nested object takes one while it is edited.

@@ -5,8 +5,8 @@
 //! newer than all that it has seen. That is normally the next message, or none, so the question
 //! transfers nothing twice. After a purge, the answer has an offset that the cursor has passed.
 //!
-//! Each further poll overlaps the last message polled. The records of any other poll may belong to a
-//! topic that has taken the name, so the caller looks the topic up before it prints them.
+//! Each further poll overlaps the last message polled. The records of any other poll may belong to
+//! a topic that has taken the name, so the caller looks the topic up before it prints them.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -164,7 +164,7 @@ fn a_dead_letter_topic_a_missing_topic_and_a_mistyped_reason_are_refused() {
 /// A command that waited for each reply would send several pieces for each partition.
 #[test]
 fn many_partitions_share_the_round_trips_of_a_reroute_and_a_listing() {
-    let rig = Rig::new(&keys(BY_TYPE));
+    let rig = Rig::new(&format!("require_durable = 'off'\n{}", keys(BY_TYPE)));
     assert!(rig.broker.create_topic("hooks", "other", 100));
     assert!(rig.broker.create_topic("hooks", "paid", 100));
     let message = |number: u32| Message {

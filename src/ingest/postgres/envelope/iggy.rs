@@ -37,8 +37,8 @@ impl IggyConnectorFormat {
 }
 
 impl Envelope {
-    /// Appends the payload. If the source refuses text that is not UTF-8, this returns the number of
-    /// values that have such text, and the caller must discard the payload unless that is 0.
+    /// Appends the payload. If the source refuses text that is not UTF-8, this returns the number
+    /// of values that have such text, and the caller must discard the payload unless that is 0.
     pub(super) fn write_iggy_payload(
         &self,
         out: &mut Vec<u8>,
