@@ -47,6 +47,8 @@ mod sabotage;
 mod scenario;
 mod seeds;
 mod shadow;
+mod sightings;
+mod staging;
 mod story;
 mod surveys;
 mod webhooks;

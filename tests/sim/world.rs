@@ -19,7 +19,9 @@ use crate::sim::faults::{Fault, reach_of};
 use crate::sim::policies::Policies;
 use crate::sim::poll::Table;
 use crate::sim::postgres::Postgres;
+use crate::sim::sightings::Sightings;
 use crate::sim::story::Story;
+use crate::sim::wire::StagedSends;
 
 pub struct World {
     pub rng: fastrand::Rng,
@@ -44,6 +46,7 @@ pub struct World {
     pub lists: u64,
     /// The number of requests for the oversize permit.
     pub slots: u64,
+    pub staged_sends: StagedSends,
     /// Destination topics that somebody replaced, and when, µs.
     pub replaced: BTreeMap<TopicName, u64>,
     /// Destination partitions that somebody else wrote to.
@@ -52,6 +55,8 @@ pub struct World {
     pub has_balanced_mirror: bool,
     /// The losses that all sources have reported.
     pub losses: LossLedger,
+    /// What upstream's replies have shown, if a test watches a topic.
+    pub sightings: Sightings,
     /// The topics whose failures justify an open breaker.
     pub blame: Blame,
     /// The results of admin commands to captures, by number.
@@ -79,11 +84,13 @@ impl World {
             accept_gap: false,
             lists: 0,
             slots: 0,
+            staged_sends: StagedSends::default(),
             story: Story::new(is_told),
             replaced: BTreeMap::new(),
             shared: BTreeSet::new(),
             has_balanced_mirror: false,
             losses: LossLedger::default(),
+            sightings: Sightings::default(),
             blame: Blame::default(),
             answers: Vec::new(),
             struck: Vec::new(),

@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::copying::read_back::ReadBack;
-use super::copying::{bad_record, send};
+use super::copying::{bad_record, send, staging};
 use super::event::MirrorEvent;
 use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
@@ -456,7 +456,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history_mut().handle_resumed(ctx.now.mono);
+        parts.upstream.history_mut().handle_resumed(&parts.checkpoint, ctx.now.mono);
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
@@ -631,6 +631,7 @@ impl Feed {
                 bad_record::apply_letter_progress(parts, ctx, progress).map_continue(drop)
             }
             (RequestPurpose::Send, reply) => send::handle_reply(parts, ctx, reply),
+            (RequestPurpose::Staging, reply) => staging::handle_reply(parts, ctx, conn, reply),
             (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
                 poller.handle_poll(parts, ctx, polled)
             }

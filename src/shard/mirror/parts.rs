@@ -21,6 +21,7 @@ use crate::iggy_client::event::{ConnId, Failure, Ticket};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, Run, Verify, record};
+use crate::ingest::iggy::ledger::Accepted;
 use crate::net::error::ConnFailure;
 use crate::pacing::PacedTransfer;
 use crate::sabotage::Sabotage;
@@ -311,8 +312,7 @@ impl MirrorFeedComponents {
         limit: u64,
     ) {
         if purpose == RequestPurpose::Send {
-            let is_second = std::mem::replace(&mut self.is_sending, true);
-            assert!(!is_second || Sabotage::WindowOfTwo.is_on(), "I2: two sends in flight");
+            self.record_send();
         }
         if purpose == RequestPurpose::Poll
             && self.config.plan.verify_checksums
@@ -323,6 +323,12 @@ impl MirrorFeedComponents {
         let waiter = self.begin_request(purpose);
         self.latest_request_ticket =
             ctx.conns.send_request(conn, request, limit, waiter, ctx.outputs);
+    }
+
+    /// Records that a complete send is leaving.
+    pub fn record_send(&mut self) {
+        let is_second = std::mem::replace(&mut self.is_sending, true);
+        assert!(!is_second || Sabotage::WindowOfTwo.is_on(), "I2: two sends in flight");
     }
 
     /// Counts a request as in flight, and returns the recipient of its reply.
@@ -420,6 +426,7 @@ impl MirrorFeedComponents {
 
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
     pub fn abandon_requests(&mut self, ctx: &mut Ctx<'_>) {
+        self.destination.staging.stop(self.config.id, ctx);
         self.request_generation += 1;
         self.buffers.is_release_pending = true;
         self.release_abandoned_memory(ctx);
@@ -469,11 +476,11 @@ impl MirrorFeedComponents {
     }
 
     /// Passes new records to the writer. The time for which they wait counts from now.
-    pub fn queue_for_sending(&mut self, now: Millis, run: Run) {
+    pub fn queue_for_sending(&mut self, now: Millis, run: Accepted<Run>) {
         if self.destination.writer().is_empty() {
             self.health.record_progress(now);
         }
-        self.destination.writer_mut().push(run);
+        self.destination.writer_mut().push(run.into_inner());
     }
 
     /// Tells `health` whether messages are waiting to be copied, because only then can the feed be

@@ -1,5 +1,6 @@
 //! The readiness report in `plan`, status and `cutover`, and what a mirror copies for it.
 
+use iggy_binary_protocol::codes;
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
 use tidegate::loopback::ServerVersion;
@@ -200,11 +201,7 @@ fn permissions_are_compared_by_name_and_synced_on_request() {
     both.down.set_user("app", "secret", &["read_stream local"]).unwrap();
     let daemon = rig.mirror();
     shown(&daemon, "obstacles", (1, "permissions"));
-    rig.says(
-        &CUTOVER,
-        1,
-        &["refused: user \"app\" has", "topic local/t", "\"absent\" are missing"],
-    );
+    rig.says(&CUTOVER, 1, &["refused: user \"app\" has", "topic local/t", "\"absent\" is missing"]);
     daemon.stop();
 
     let plain = rig.config.clone();
@@ -227,6 +224,30 @@ fn permissions_are_compared_by_name_and_synced_on_request() {
 }
 
 #[test]
+fn an_older_account_loses_only_rights_that_upstream_has_shown() {
+    let Some(both) = Loopbacks::start("rights that were never moved") else { return };
+    let mut rig = standby(&both.pair, 5);
+    rig.config = rig.config.clone().source("sync_permissions", true);
+    rig.pair.down.create_topic(&rig.topic, 1);
+    let reads = format!("read_stream {}", rig.topic.stream);
+    // After a failback, the destination has the original account.
+    both.down.set_user("app", "secret", &[&reads, "manage_users"]).unwrap();
+    both.up.set_user("app", "secret", &[]).unwrap();
+    let daemon = rig.mirror();
+    shown(&daemon, "obstacles", (1, "permissions"));
+    rig.says(&CUTOVER, 1, &["has the global manage_users", "never have been moved"]);
+
+    both.up.set_user("app", "secret", &[&reads, "manage_users"]).unwrap();
+    shown(&daemon, "obstacles", (0, "permissions"));
+    assert_eq!(both.down.requests(codes::UPDATE_PERMISSIONS_CODE), 0);
+    both.up.set_user("app", "secret", &[]).unwrap();
+    eventually(LIMIT, "the revocation", || {
+        when(both.down.requests(codes::UPDATE_PERMISSIONS_CODE) == 1)
+    });
+    rig.says(&CUTOVER, 0, &[]);
+}
+
+#[test]
 fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
     let Some(both) = Loopbacks::start("empty streams") else { return };
     let mut rig = Rig::new(&both.pair, 1, 5);
@@ -244,7 +265,7 @@ fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
     shown(&daemon, "warnings", (1, "users_missing"));
     drop(up);
     both.up.stop();
-    rig.says(&cutover(&["--force"]), 0, &["warning: as of 20", "\"absent\" are missing"]);
+    rig.says(&cutover(&["--force"]), 0, &["warning: as of 20", "\"absent\" is missing"]);
 }
 
 #[test]

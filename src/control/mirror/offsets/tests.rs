@@ -14,9 +14,11 @@ use crate::iggy_client::admin::testing::{QueuedAdmin, run_by_round_trips};
 use crate::iggy_client::event::{CallError, Failure};
 use crate::iggy_wire::management::GroupInfo;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
+use crate::status::readiness::ConcernKind;
 use crate::time::Now;
 
 mod following;
+mod quiet;
 
 type Ending = Result<Reply, CallError>;
 
@@ -106,6 +108,7 @@ struct Group {
 struct Servers {
     groups: [BTreeMap<String, Group>; 2],
     is_replaced: [bool; 2],
+    shows_statistics: bool,
     calls: Vec<(Side, Request)>,
 }
 
@@ -128,6 +131,7 @@ impl Servers {
     fn answer(&mut self, side: Side, call: Request) -> Ending {
         self.calls.push((side, call.clone()));
         let info = |(name, it): (&String, &Group)| GroupInfo {
+            id: 0,
             name: name.clone(),
             members: it.consumers + u32::from(it.is_joined),
             may_be_external: false,
@@ -136,6 +140,10 @@ impl Servers {
             Request::Groups { .. } => {
                 return Ok(Reply::Groups(self.groups[side as usize].iter().map(info).collect()));
             }
+            Request::Stats if self.shows_statistics => {
+                return Ok(quiet::statistics(self.groups[side as usize].len() as u32));
+            }
+            Request::Stats => return refused(41),
             Request::Offset { .. } => return Ok(Reply::Offset(self.g(side).offset)),
             Request::Topic { .. } => {
                 let created_at = 1 + u64::from(self.is_replaced[side as usize]);
@@ -371,15 +379,20 @@ fn an_outage_or_a_stopped_feed_keeps_the_known_obstacles() {
 }
 
 #[test]
-fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
+fn a_topic_without_consumers_is_compared_with_the_destination_once_in_six_rounds() {
     let mut servers = Servers::default();
     let rounds = rounds();
-    let many = copies(100, 10);
-    (0..2).for_each(|_| servers.round(&rounds, &many, usize::MAX));
-    assert!(servers.calls.len() == 100 && servers.calls.iter().all(|it| it.0 == Side::Upstream));
+    let few = copies(16, 10);
+    servers.round(&rounds, &few, usize::MAX);
+    let mut calls = [0, 0];
+    for _ in 0..6 {
+        servers.round(&rounds, &few, usize::MAX);
+        servers.calls.iter().for_each(|(side, _)| calls[*side as usize] += 1);
+    }
+    assert_eq!(calls, [16 * (6 + 1), 16 * 2]);
     servers.g(Side::Downstream).offset = Some(12);
     (0..6).for_each(|_| servers.round(&rounds, &copies(1, 10), usize::MAX));
-    assert_eq!(rounds.checked().report().warnings[0].kind, "group_only_at_destination");
+    assert_eq!(rounds.checked().report().warnings[0].kind, ConcernKind::GroupOnlyAtDestination);
     assert_eq!(servers.g(Side::Downstream).offset, Some(12));
 }
 
@@ -475,7 +488,7 @@ fn large_pass(cancel_after: usize) -> (Report, usize) {
                     let group = |number| {
                         let name = format!("g{number}");
                         let is_joined = joined.contains(&(topic.clone(), name.as_str().into()));
-                        GroupInfo { name, members: is_joined.into(), may_be_external: false }
+                        GroupInfo { id: 0, name, members: is_joined.into(), may_be_external: false }
                     };
                     Reply::Groups((0..5).map(group).collect())
                 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
-use crate::config::selection::{Include, Rename, Selection, TopicPattern};
+use crate::config::selection::{Include, Rename, Selection, TopicPattern, is_placeholder};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Names {
@@ -35,7 +35,7 @@ impl Names {
         self
     }
 
-    pub(super) fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {
+    pub fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {
         let listed = self.copies.get(upstream).cloned();
         listed.or_else(|| Some(self.selection.matching(upstream)?.downstream))
     }
@@ -53,11 +53,12 @@ impl Names {
     fn stream_rename(&self, stream: &str) -> Option<&Rename> {
         let excludes = |it: &TopicPattern| it.stream.matches(stream) && it.topic.matches("");
         let entry = self.whole_streams().find(|it| it.pattern.stream.matches(stream))?;
-        (!self.selection.exclude.iter().any(excludes)).then_some(&entry.stream)
+        let is_left_out = is_placeholder(stream) || self.selection.exclude.iter().any(excludes);
+        (!is_left_out).then_some(&entry.stream)
     }
 
     /// The copy of a stream that is selected as a whole.
-    pub(super) fn stream_copy_of(&self, stream: &str) -> Option<String> {
+    pub fn stream_copy_of(&self, stream: &str) -> Option<String> {
         Some(self.stream_rename(stream)?.apply(stream))
     }
 

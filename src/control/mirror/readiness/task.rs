@@ -3,15 +3,14 @@
 //! Only a mirror that syncs offsets or permissions is treated as a standby, and reports its
 //! readiness. Any other mirror runs this task only to copy empty streams.
 
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::cell::RefCell;
 
 use super::{Check, Mode, Names};
 use crate::config::MirrorPlan;
 use crate::control::Control;
 use crate::control::mirror::provision::task::{MirrorTask, REPLY_GRACE};
 use crate::iggy_client::admin::{AdminClient, ClusterAdmin};
-use crate::status::readiness::{CutoverConcern, ReadinessStatus, RepeatedCheck, kind};
+use crate::status::readiness::{ConcernKind, CutoverConcern, ReadinessStatus, RepeatedCheck};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
 /// every stream.
@@ -21,8 +20,6 @@ const PAUSE_FACTOR: u32 = 9;
 #[derive(Default)]
 pub(in crate::control) struct ReadinessWatch {
     checked: RefCell<RepeatedCheck>,
-    /// The task has sessions to log out before the process ends.
-    pub needs_logout: Cell<bool>,
 }
 
 impl ReadinessWatch {
@@ -37,7 +34,7 @@ impl ReadinessWatch {
         report.extend(own.report());
         if offsets.is_none() {
             let detail = "consumer groups are not compared: set sync_consumer_offsets = true";
-            report.warn(kind::OFFSETS_UNCHECKED, detail.to_owned());
+            report.warn(ConcernKind::OffsetsUnchecked, detail.to_owned());
         }
         Some(ReadinessStatus { checked_at: offsets.map_or(own.at, |it| it.at.min(own.at)), report })
     }
@@ -49,35 +46,41 @@ fn is_standby(plan: &MirrorPlan) -> bool {
 
 /// Logs new entries of the report, apart from those that are normal or have a finding of their own.
 pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
-    let quiet =
-        [kind::STANDALONE_CONSUMERS, kind::GROUPS_BEHIND, kind::OFFSETS, kind::CHECK_FAILED];
+    let quiet = [
+        ConcernKind::StandaloneConsumers,
+        ConcernKind::GroupsBehind,
+        ConcernKind::Offsets,
+        ConcernKind::CheckFailed,
+    ];
     for CutoverConcern { kind, detail, .. } in
         new.into_iter().filter(|it| !quiet.contains(&it.kind))
     {
-        tracing::warn!(source, kind, "before a cutover: {detail}");
+        tracing::warn!(source, kind = kind.to_string(), "before a cutover: {detail}");
     }
 }
 
 /// Runs checks until the source is ending.
-pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
+pub(in crate::control) async fn run(
+    control: &Control,
+    source: &MirrorTask,
+    [up, down]: [AdminClient; 2],
+) {
     let plan = &*source.plan;
     let watch = &source.readiness;
-    let up = AdminClient::new(&plan.from, &control.resolver);
-    let down = AdminClient::new(&plan.to, &control.resolver);
-    up.link().set_idle_ping(plan.idle_pace.ping());
-    down.link().set_idle_ping(plan.idle_pace.ping());
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
+    let moved_users = &RefCell::default();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
         if is_allowed() && (is_standby(plan) || source.has_empty_streams()) {
             for cluster in [&up, &down] {
                 cluster.set_outage(control.clusters.missing_majority(cluster.key()));
             }
-            let others = other_mirrors(&control, &source);
+            let others = other_mirrors(control, source);
             let names =
                 Names::new(&plan.topics, &plan.selection).without(&source.cut_over_topics());
             let mode = Mode::Apply(&is_allowed);
-            let check = Check { plan, names: &names, others: &others, moving: None, mode };
+            let check =
+                Check { plan, names: &names, others: &others, moving: None, mode, moved_users };
             let work = async {
                 if is_standby(plan) {
                     let (report, is_complete) = check.run(&up, &down).await;
@@ -87,17 +90,16 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
                     check.copy_streams(&up, &down).await;
                 }
             };
-            // The check may open a session before it returns.
-            watch.needs_logout.set(true);
             source.ending.within(REPLY_GRACE, work).await;
-            watch.needs_logout.set(up.needs_logout() || down.needs_logout());
         }
         let pause = control.clock.now().mono.since(began) * PAUSE_FACTOR;
-        source.ending.wait(pause.clamp(plan.discovery_interval, longest_pause(&source))).await;
+        let mut pause = pause.clamp(plan.discovery_interval, longest_pause(source));
+        if plan.sync_consumer_offsets.is_some() && !plan.sync_permissions {
+            // Such a check only reports the permissions, for which it lists every topic.
+            source.with_watched_replies(|replies| pause = pause.max(replies.silent_pause()));
+        }
+        source.ending.wait(pause).await;
     }
-    down.close().await;
-    up.close().await;
-    watch.needs_logout.set(false);
 }
 
 /// A check that waited for a silent cluster must not delay the next one for long.

@@ -23,6 +23,7 @@ use self::stored::{Page, StoredMessage};
 use super::locate::CopyStart;
 use crate::batch::OffsetMap;
 use crate::iggy_wire::{PollFrom, Polled, Verify};
+use crate::ingest::iggy::ledger::Passing;
 use crate::sabotage::Sabotage;
 use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::history::NewCopyCause;
@@ -82,6 +83,13 @@ pub(crate) struct OverlapCheck {
     recheck: Recheck,
 }
 
+/// Whether [`OverlapCheck::check_queue`] must see the queued messages before they are sent.
+pub(crate) fn watches_queue(parts: &MirrorFeedComponents) -> bool {
+    parts.upstream.history().follows_changes()
+        && parts.checkpoint.position() <= MAX_MESSAGES_BEFORE_REFILL
+        && parts.checkpoint.state_entry().epoch > 0
+}
+
 impl OverlapCheck {
     /// Returns the first poll for a new copy, unless that cannot repeat anything.
     pub fn begin(&mut self, copy: &CopyState<'_>, destination_end: u64) -> Option<PartitionQuery> {
@@ -93,12 +101,9 @@ impl OverlapCheck {
 
     /// Leaves the copy phase if the next queued messages may be old ones.
     pub fn check_queue(&mut self, parts: &MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
+        let MirrorFeedComponents { destination, checkpoint, .. } = parts;
         let position = checkpoint.position();
-        let is_watched = upstream.history().follows_changes()
-            && position <= MAX_MESSAGES_BEFORE_REFILL
-            && checkpoint.state_entry().epoch > 0
-            && !destination.writer().is_waiting();
+        let is_watched = watches_queue(parts) && !destination.writer().is_waiting();
         let Some(next) = is_watched.then(|| destination.writer().first_queued_message()).flatten()
         else {
             return Continue(());
@@ -272,7 +277,8 @@ impl OverlapCheck {
             repeats: 0..0,
         };
         copy.start_copy(ctx, start, target, polled);
-        copy.checkpoint.continue_after_copies(last);
+        let step = copy.pass(ctx, last.offset + 1, Passing::Copied);
+        copy.checkpoint.continue_after_copies(step, last);
     }
 
     fn act_on(&mut self, copy: &mut CopyState<'_>, verdict: SearchVerdict) -> Flow<OverlapOutcome> {
