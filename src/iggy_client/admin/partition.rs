@@ -56,6 +56,13 @@ impl<'a> PartitionClient<'a> {
         PartitionClient { message_bytes: mean.unwrap_or(self.message_bytes), ..self }
     }
 
+    /// Chooses the node anew, as [`AdminClient::partition_created_at`] does.
+    pub async fn choose_node_again(&mut self, created_at: u64) -> Result<(), AdminError> {
+        let chosen = self.client.partition_created_at(&self.topic, self.partition, created_at);
+        self.node = chosen.await?.node;
+        Ok(())
+    }
+
     /// The key that the partition's cluster has in the configuration.
     pub fn cluster(&self) -> &Arc<str> {
         self.client.key()

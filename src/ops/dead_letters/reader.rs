@@ -75,6 +75,8 @@ pub(super) struct LetterReader<'a> {
 
 struct PartitionReader<'a> {
     log: PartitionClient<'a>,
+    /// When the topic was created.
+    created_at: u64,
     partition: u32,
     /// Retention has removed the offsets below.
     start: u64,
@@ -105,7 +107,10 @@ impl<'a> LetterReader<'a> {
             let start = log.log_start().await?;
             let unread = start..end;
             let polled = VecDeque::new();
-            Ok((PartitionReader { log, partition, start, unread, polled, poll_count }, is_new_log))
+            let created_at = info.created_at;
+            let reader =
+                PartitionReader { log, created_at, partition, start, unread, polled, poll_count };
+            Ok((reader, is_new_log))
         });
         let opened = opened.await?;
         for (partition, is_new_log) in opened {
@@ -216,14 +221,19 @@ impl PartitionReader<'_> {
     }
 
     async fn poll(&mut self, skipped: &Progress) -> Result<(), AdminError> {
-        let PartitionReader { log, partition, unread, polled, poll_count, .. } = self;
+        let PartitionReader { log, created_at, partition, unread, polled, poll_count, .. } = self;
         let skipped = skipped.settled(*partition);
         unread.start = skipped.first_lacking(unread.start);
         if unread.start >= unread.end {
             return Ok(());
         }
         let count = (unread.end - unread.start).min(*poll_count) as u32;
-        let records = log.read_from(unread.start, count).await?;
+        let mut records = log.read_from(unread.start, count).await?;
+        if records.is_empty() {
+            // The chosen node may have failed, and its substitute may lack the newest messages.
+            log.choose_node_again(*created_at).await?;
+            records = log.read_from(unread.start, count).await?;
+        }
         unread.start = records.last().map_or(unread.end, Record::next_offset);
         let messages = records.iter().flat_map(Record::messages);
         let new = messages.filter(|it| it.offset < unread.end && !skipped.contains(it.offset));
