@@ -86,6 +86,7 @@ pub(crate) fn prune(
         let clusters = [&both.up, &both.down];
         let live = with_retries(clusters, async || list_upstream(both).await).await;
         let live = live.map_err(|error| error.to_string())?;
+        // One at a time, so that no deletion waits behind others after its last examination.
         for copy in summary.copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
             let candidate = &copy.candidate;
             let verdict =
