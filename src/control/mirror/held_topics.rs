@@ -4,7 +4,8 @@
 //! Only commands write the file. The daemon reads it when it starts the source, and at every
 //! `pause` and `resume`. A shared source has the list in its header instead.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
 use crate::batch::{SourceKey, TopicName};
@@ -18,8 +19,10 @@ use crate::time::Now;
 /// An error names the file. The caller must not take it for an empty list.
 pub(crate) fn read(dir: &Path, source: &str) -> Result<HeldTopics, String> {
     let file = names::TOPICS.path(dir, source);
-    let held = match state_dir::read_at_most(&file, state_dir::MAX_JSON_FILE_BYTES) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
+    let held = match File::open(&file).map(|it| it.take(state_dir::MAX_JSON_FILE_BYTES)) {
+        Ok(limited) => {
+            serde_json::from_reader(BufReader::new(limited)).map_err(|it| it.to_string())
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(HeldTopics::default()),
         Err(error) => Err(error.to_string()),
     };
