@@ -69,7 +69,7 @@ pub struct SharedLink {
     caller_token: Rc<()>,
     /// Held by the one caller that dials for all.
     dial_turn: Semaphore,
-    /// Held by a change of metadata on 0.10, where a session keeps the reply to only one write.
+    /// A change of metadata holds one permit, or all if it must be the only one in flight.
     change_turn: Semaphore,
     /// How often the link has looked for the leader.
     leader_searches: Cell<u64>,
@@ -129,7 +129,7 @@ impl SharedLink {
             window: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             caller_token: Rc::new(()),
             dial_turn: Semaphore::new(1),
-            change_turn: Semaphore::new(1),
+            change_turn: Semaphore::new(MAX_CALLERS),
             leader_searches: Cell::new(0),
             clock: Clock::start(),
             idle_ping: Cell::new(super::conn::IDLE_PING),
@@ -272,9 +272,11 @@ impl SharedLink {
         let mut _change_turn = None;
         if !call.is_read() && !is_store {
             self.connect(failed_dials).await?;
-            if self.needs_logout() {
-                _change_turn = self.change_turn.acquire().await.ok();
-            }
+            // A session of 0.10 keeps the reply to only one write. Behind other changes, new
+            // partitions could appear after the settle time of a lost connection, and so twice.
+            let is_alone = self.needs_logout() || matches!(call, Request::CreatePartitions { .. });
+            let permits = if is_alone { MAX_CALLERS as u32 } else { 1 };
+            _change_turn = self.change_turn.acquire_many(permits).await.ok();
         }
         let mut repeats = 0;
         loop {
@@ -552,7 +554,49 @@ pub(crate) fn refusal<T>(result: &Result<T, CallError>) -> Option<ServerError> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::config::{Credentials, Settle};
+    use crate::loopback::{Server, ServerOptions, ServerVersion};
+    use crate::net::resolve::ResolverThread;
+    use crate::os::runtime::{IoDriver, Runtimes};
+
+    #[test]
+    fn new_partitions_are_not_requested_while_another_change_is_in_flight() {
+        let server = Server::start(ServerOptions::default()).unwrap();
+        let server = server.with_version(ServerVersion::V0_9);
+        assert!(server.control().create_topic("s", "t", 1));
+        let timeout = Duration::from_secs(20);
+        let plan = Arc::new(ClusterPlan {
+            key: "down".into(),
+            addresses: vec![server.address().to_string()],
+            credentials: Credentials::Password { username: "iggy".into(), password: "iggy".into() },
+            connect_timeout: timeout,
+            request_timeout: timeout,
+            settle: Settle::always(timeout),
+            allow_untested_server: true,
+            access: Default::default(),
+        });
+        let calls = [
+            Request::CreateStream { stream: "a".into() },
+            Request::CreateStream { stream: "b".into() },
+            Request::CreatePartitions { stream: "s".into(), topic: "t".into(), add: 2 },
+        ];
+        Runtimes::new(IoDriver::Epoll).build().unwrap().0.block_on(async {
+            let resolver = Resolver::new(ResolverThread::start().unwrap()).unwrap();
+            let link = SharedLink::new(plan, resolver, None);
+            link.call(&Request::Ping).await.unwrap();
+            let mut answers = pin!(join_all(calls.iter().map(|call| link.call(call))));
+            assert!(answers.as_mut().now_or_never().is_none());
+            assert_eq!(link.window.available_permits(), MAX_IN_FLIGHT - 2);
+            assert!(answers.await.iter().all(Result::is_ok));
+            link.close().await;
+        });
+        assert_eq!(server.control().partitions("s", "t").unwrap(), 3);
+    }
 
     fn node(port: u16, leader: bool) -> Node {
         Node {
