@@ -100,7 +100,7 @@ fn one_watcher_serves_twelve_mirrors_while_some_are_paused_or_reloaded() {
     assert_eq!(code, 0, "{out}{err}");
     copy_message(&rig, &mut daemon, &topics, 1);
     until_watched(up);
-    assert_eq!(up.requests(LOGIN), logins + 1, "only the feed of the reloaded source logs in");
+    assert_eq!(up.requests(LOGIN), logins + 2, "only the command and the reloaded feed log in");
 
     assert!(daemon.order("/sources/mirror/pause").expect("a reply").0 < 300);
     copy_message(&rig, &mut daemon, &topics[1..], 2);

@@ -54,6 +54,16 @@ pub(super) struct PassMemory {
     pub joined: RefCell<BTreeSet<JoinedGroup>>,
 }
 
+impl PassMemory {
+    /// Records that a round has ended `now`, and returns the oldest time at which a quiet topic's
+    /// consumers were compared. A rewind since then is in no report.
+    pub fn date_comparisons(&self, now: u64) -> u64 {
+        let quiet = &mut *self.quiet.borrow_mut();
+        let consumed = quiet.values_mut().filter(|it| it.has_consumers);
+        consumed.map(|it| *it.compared_at.get_or_insert(now)).fold(now, u64::min)
+    }
+}
+
 /// A group at the destination that may count this session as a member.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JoinedGroup {

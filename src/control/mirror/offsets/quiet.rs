@@ -22,8 +22,11 @@ const MIN_PERIOD_WITHOUT_CONSUMERS: usize = 6;
 pub(super) struct QuietTopic {
     pub report: Report,
     pub upstream_groups: BTreeSet<String>,
-    /// The copies that its consumers have read to the end, or `None` if it has no consumers.
-    pub consumed: Option<Vec<(u32, Option<CopiedPartition>)>>,
+    /// The copies at the latest listing of those groups. Its consumers have read them to the end.
+    pub partitions: Vec<(u32, Option<CopiedPartition>)>,
+    pub has_consumers: bool,
+    /// When the round of that comparison ended, in microseconds since the Unix epoch.
+    pub compared_at: Option<u64>,
 }
 
 impl QuietTopic {
@@ -36,9 +39,9 @@ impl QuietTopic {
         topic_count: usize,
     ) -> bool {
         let period = topic_count.div_ceil(TOPICS_PER_ROUND).min(MAX_PERIOD);
-        match &self.consumed {
-            Some(consumed) => consumed == partitions && !turn.is_multiple_of(period),
-            None => !turn.is_multiple_of(period.max(MIN_PERIOD_WITHOUT_CONSUMERS)),
+        match self.has_consumers {
+            true => self.partitions == partitions && !turn.is_multiple_of(period),
+            false => !turn.is_multiple_of(period.max(MIN_PERIOD_WITHOUT_CONSUMERS)),
         }
     }
 }

@@ -69,13 +69,16 @@ impl OffsetSyncRounds {
         results.figures.rounds += 1;
         let stored = report.groups.iter().map(|group| group.moves.len() as u64);
         results.figures.stored += stored.sum::<u64>();
-        if is_cut.get() { Vec::new() } else { results.update(report, now()) }
+        let now = now();
+        let compared_at = self.memory.date_comparisons(now.wall.0);
+        if is_cut.get() { Vec::new() } else { results.update(report, now, compared_at) }
     }
 }
 
 impl RoundResults {
-    /// Takes the report of a whole pass, and returns the new entries of the readiness report.
-    fn update(&mut self, mut report: Report, now: Now) -> Vec<CutoverConcern> {
+    /// Takes the report of a whole pass, and returns the new entries of the readiness report. Its
+    /// oldest findings are as of `compared_at`.
+    fn update(&mut self, mut report: Report, now: Now, compared_at: u64) -> Vec<CutoverConcern> {
         let completed_at = report.problems.is_empty().then_some(now.wall.0);
         self.figures.completed_at = completed_at.or(self.figures.completed_at);
         let mut failures = report.failures();
@@ -90,6 +93,6 @@ impl RoundResults {
         report.carry_over(std::mem::take(&mut self.known));
         self.known = report;
         self.figures.groups = self.known.counts();
-        self.checked.update(self.known.readiness(), completed_at)
+        self.checked.update(self.known.readiness(), completed_at.and(Some(compared_at)))
     }
 }

@@ -33,6 +33,8 @@ struct UpstreamGroup {
     wanted: Vec<WantedOffset>,
     /// Its next upstream offset in each partition where it has stored one.
     next: BTreeMap<u32, u64>,
+    /// One of its stored offsets, of either kind, is before the end of the copy.
+    has_unread: bool,
     may_be_external: bool,
     /// At the destination.
     has_members: bool,
@@ -79,20 +81,24 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     }
 
     /// Also returns what the next pass needs if the topic is quiet. A topic that has been `quiet`
-    /// is compared only if its groups have changed, which `has_same_groups` rules out.
+    /// is compared only if its groups have changed, which `has_same_groups` rules out. That flag
+    /// rests on a count, which can miss a change, so a topic with new messages is listed anyway.
     pub async fn run(
         mut self,
         quiet: Option<QuietTopic>,
         has_same_groups: bool,
     ) -> (Report, Option<QuietTopic>) {
         let quiet = match quiet {
-            Some(quiet) if has_same_groups => return (quiet.report.clone(), Some(quiet)),
+            Some(quiet) if has_same_groups && quiet.partitions == self.partitions => {
+                return (quiet.report.clone(), Some(quiet));
+            }
             quiet => quiet,
         };
         let synced = match self.list_groups(Side::Upstream).await {
             Ok(groups) => {
                 self.handle_groups(groups.clone());
                 if let Some(quiet) = quiet.filter(|it| it.upstream_groups == self.upstream_groups) {
+                    let quiet = QuietTopic { partitions: self.partitions, ..quiet };
                     return (quiet.report.clone(), Some(quiet));
                 }
                 self.sync(&groups).await
@@ -138,7 +144,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         let quiet = (is_at_rest && self.report.has_no_news()).then(|| QuietTopic {
             report: self.report.clone(),
             upstream_groups: self.upstream_groups,
-            consumed: has_consumers.then_some(self.partitions),
+            partitions: self.partitions,
+            has_consumers,
+            compared_at: None,
         });
         (self.report, quiet)
     }
@@ -146,7 +154,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     fn has_read_all(&self, group: &UpstreamGroup) -> bool {
         self.partitions.iter().all(|(id, copied)| {
             let next = group.next.get(id).copied().unwrap_or(0);
-            copied.as_ref().is_some_and(|copied| next >= copied.position)
+            !group.has_unread && copied.as_ref().is_some_and(|copied| next >= copied.position)
         })
     }
 
@@ -372,8 +380,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
 
     fn group(&self, consumer: Consumer) -> UpstreamGroup {
         let report = GroupReport::new(self.topic.upstream.clone(), consumer);
-        let (wanted, next, may_be_external, has_members, is_orphan) = Default::default();
-        UpstreamGroup { report, wanted, next, may_be_external, has_members, is_orphan }
+        let (wanted, next, has_unread, may_be_external, has_members, is_orphan) =
+            Default::default();
+        UpstreamGroup { report, wanted, next, has_unread, may_be_external, has_members, is_orphan }
     }
 
     fn handle_groups(&mut self, groups: Vec<GroupInfo>) {
@@ -500,6 +509,7 @@ impl UpstreamGroup {
                 .report
                 .note(stored.map_or(OffsetSyncOutcome::Synced, |_| OffsetSyncOutcome::Behind));
         };
+        self.has_unread |= stored.is_some() && after(last) < copied.position;
         let (offset, is_exact) = match copied.translate(last) {
             Translated::Exact(offset) => (offset, true),
             Translated::Capped(offset) => (offset, false),

@@ -4,6 +4,7 @@ use iggy_binary_protocol::responses::system::get_stats::StatsResponse;
 use iggy_binary_protocol::{WireDecode, WireEncode};
 
 use super::*;
+use crate::time::UnixMicros;
 
 const TOPICS: usize = 1_000;
 /// The copies end right after the offset of the model's group.
@@ -87,4 +88,31 @@ fn every_group_is_read_in_every_round_if_rewinds_are_followed() {
     let mut servers = settled(Servers::new(), &rounds);
     servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
     assert_eq!(topics_asked(&servers, is_upstream_offset).len(), TOPICS);
+}
+
+#[test]
+fn a_topic_with_new_messages_is_listed_although_the_number_of_groups_is_the_same() {
+    let rounds = rounds();
+    let mut servers = settled(Servers::default(), &rounds);
+    let busy = copies(TOPICS, END);
+    for position in END + 1..END + 4 {
+        busy.borrow_mut().set(plan(7), 0, Some(copied(OffsetMap::starting(0, 10), position)));
+        servers.round(&rounds, &busy, usize::MAX);
+        let listed = topics_asked(&servers, |side, _| side == Side::Upstream);
+        assert!(listed.contains(&"t7".to_owned()) && listed.len() < 40, "{listed:?}");
+    }
+}
+
+#[test]
+fn the_readiness_report_is_as_old_as_the_oldest_comparison_of_a_group() {
+    let rounds = rounds();
+    let mut servers = settled(Servers::new(), &rounds);
+    let idle = copies(TOPICS, END);
+    for time in 1..=35 {
+        let now = || Now { wall: UnixMicros(time), ..Now::default() };
+        let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, now).await;
+        servers.serve(&idle, usize::MAX, round, |_, _, _| None);
+        assert_eq!(rounds.checked().at, Some(time.saturating_sub(29)));
+        assert_eq!(rounds.figures().completed_at, Some(time));
+    }
 }
