@@ -179,11 +179,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
                 found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
             problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
             let counts = try_side_by_side(&refused, async |refusal| {
-                Ok(clusters
-                    .up
-                    .topic(&refusal.upstream)
-                    .await?
-                    .map_or(0, |info| info.messages_count))
+                let info = clusters.up.topic(&refusal.upstream).await?;
+                Ok(info.map_or(0, |info| info.messages_count))
             });
             match counts.await {
                 Ok(counts) => refused_messages = counts.into_iter().sum(),
@@ -198,10 +195,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     }
     if saved.is_empty() && (copies == 0 || !topics.is_empty()) {
         let dir = config.daemon.state_dir.display();
-        problems.push((
-            Exit::State,
-            format!("no position is saved in {dir}, so nothing can be compared"),
-        ));
+        let problem = format!("no position is saved in {dir}, so nothing can be compared");
+        problems.push((Exit::State, problem));
     }
     let outcomes = compare_topics(reader, &topics, saved).await;
     let doubted_messages = count_doubted(backlogs, &outcomes);
@@ -211,11 +206,9 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         let name = &it.topic.upstream;
         (Exit::Usage, format!("cluster {from} has no topic {name}; correct its name in include"))
     }));
-    let clusters = ClusterNames::of(source);
-    let source = source.key.clone();
     Some(Verified {
-        source,
-        clusters,
+        source: source.key.clone(),
+        clusters: ClusterNames::of(source),
         outcomes,
         problems,
         refused_messages,

@@ -33,9 +33,9 @@ pub(super) fn apply_on_history_changed(
     Ok(())
 }
 
-/// Stops the source, or returns the cursor's move in a log that has the offsets `log` left. `subject`
-/// names the partition, whose cursor was at `next`. `has_had_ending` says that an earlier log of
-/// its topic has ended.
+/// Stops the source, or returns the cursor's move in a log that has the offsets `log` left.
+/// `subject` names the partition, whose cursor was at `next`. `has_had_ending` says that an earlier
+/// log of its topic has ended.
 pub(super) fn apply_on_offset_expired(
     plan: &RoutedMirrorPlan,
     cx: &mut SourceCtx<'_>,

@@ -198,9 +198,9 @@ pub fn a_log_ends_during_an_outage(engine: Engine) {
 pub fn a_backlog_ends_just_before_a_cutover_or_a_restart(engine: Engine) {
     let has_patterns = engine == Engine::Plain;
     let setup = Setup { has_patterns, reset_grace: LONG_GRACE, ..both_policies(engine)[0] };
-    let endings: [(usize, fn(&mut Trial)); 2] = [(100, Trial::delete), (0, Trial::purge)];
+    let endings: [fn(&mut Trial); 2] = [Trial::delete, Trial::purge];
     let interruptions: [fn(&mut Trial); 3] = [Trial::cut_over, Trial::stop, Trial::kill];
-    for (copied, end_log) in endings {
+    for (copied, end_log) in [100, 0].into_iter().zip(endings) {
         for interrupt in interruptions {
             let mut trial = with_backlog(setup, copied);
             end_log(&mut trial);

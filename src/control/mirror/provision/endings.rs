@@ -67,8 +67,8 @@ impl Endings {
 
     /// Records that the feed of a partition has reported its first position. The feed reports the
     /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
-    /// of more messages than the feed has `seen`, because the feed began after that purge, nor if it
-    /// began in another topic.
+    /// of more messages than the feed has `seen`, because the feed began after that purge, nor if
+    /// it began in another topic.
     pub fn handle_position(&mut self, topic: &ProvisionedTopic, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == topic.name) {
             let is_unread = topic.bearers.began_elsewhere(loss.backlog.first.topic, partition);

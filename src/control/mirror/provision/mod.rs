@@ -191,7 +191,7 @@ impl Provisioner {
             topic.is_discovered = discovered;
             if let Some(start) = records.start_of(&topic.name) {
                 topic.recall(start);
-                topic.uncopied = UncopiedLogs::restored(&records, &topic.name, start);
+                topic.uncopied = UncopiedLogs::restored(records, &topic.name, start);
                 topic.bearers.insert(topic.uncopied.topic_created_at);
             }
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();

@@ -10,8 +10,8 @@
 //! position. Only its owner closes it, because a policy may follow. *Later logs* are known only
 //! from lookups, are owed from offset 0, and end as soon as the judge finds that likely.
 //!
-//! A position moves forward only with a permission from [`moves`], and [`heads`] identifies the logs
-//! that nobody reads. Every layout in this module is a stored format.
+//! A position moves forward only with a permission from [`moves`], and [`heads`] identifies the
+//! logs that nobody reads. Every layout in this module is a stored format.
 
 mod heads;
 mod log;
@@ -118,8 +118,8 @@ impl Ledger {
         Ledger { read, newest_topic: topic_created_at, ..Ledger::new(partition) }
     }
 
-    /// The ledger of a log that has reached `end` and has no reader yet. Its copy begins at `start`,
-    /// or else where [`Ledger::fix_start`] will say.
+    /// The ledger of a log that has reached `end` and has no reader yet. Its copy begins at
+    /// `start`, or else where [`Ledger::fix_start`] will say.
     pub fn unread(partition: u32, topic_created_at: u64, start: Option<u64>, end: u64) -> Ledger {
         let later = vec![Log::new(topic_created_at, start.unwrap_or(NOT_FIXED), end)];
         Ledger { later, newest_topic: topic_created_at, ..Ledger::new(partition) }

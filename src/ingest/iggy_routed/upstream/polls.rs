@@ -1,6 +1,7 @@
 //! Applies the reply to a poll to the partition's position, according to the source's policies.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::{AnswerEffect, PolledPage, UpstreamSession};
@@ -189,15 +190,7 @@ impl UpstreamSession {
                 return Ok(true);
             }
             Vanished(_) if cursor.basis == Basis::Earliest => {}
-            Vanished(end) => {
-                // If the next lookup shows an emptied log, the ledger counts the messages.
-                self.look_up_now(now, topic);
-                if self.topics[topic].rows.get(id as usize).is_none_or(|row| row.start() != end) {
-                    let next = cursor.next;
-                    let why = format!("the log ends at {end}, but has no message from {next} on");
-                    report(cx, (POSSIBLE_GAP, 1), self.about(topic, id, &why));
-                }
-            }
+            Vanished(end) => self.handle_vanished(cx, (topic, id), cursor.next..end),
             PollOutcome::CaughtUp => ledgers.get(saved, id).observe_poll(end, &by, now),
             PollOutcome::Records(_) | PollOutcome::Again | PollOutcome::OverlapAlone => {}
             PollOutcome::NeedsLookup => {
@@ -217,6 +210,22 @@ impl UpstreamSession {
             }
         }
         Ok(false)
+    }
+
+    /// Handles a log that has no message at the `missing` offsets, which reach up to its end. If
+    /// the next lookup shows an emptied log, the ledger counts the messages.
+    fn handle_vanished(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        missing: Range<u64>,
+    ) {
+        let Range { start, end } = missing;
+        self.look_up_now(cx.now.mono, topic);
+        if self.topics[topic].rows.get(id as usize).is_none_or(|row| row.start() != end) {
+            let why = format!("the log ends at {end}, but has no message from {start} on");
+            report(cx, (POSSIBLE_GAP, 1), self.about(topic, id, &why));
+        }
     }
 
     /// Moves the cursor over the offsets that a log with this `end` has no messages at.

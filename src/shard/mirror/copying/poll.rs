@@ -602,8 +602,7 @@ impl FeedPoller {
     ) -> Flow {
         let now = ctx.now.mono;
         let bytes = polled.body_len();
-        let asked = parts.config.partition;
-        let answered = polled.partition;
+        let (asked, answered) = (parts.config.partition, polled.partition);
         let appended_at = polled.first_appended_at();
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;

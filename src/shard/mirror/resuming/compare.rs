@@ -310,10 +310,9 @@ impl LogTailComparison {
         polled: &Polled,
         records: &[Record],
     ) -> Flow<ComparisonOutcome> {
-        let map = &self.map;
         let first = records.first().map(Record::first_offset);
         // A reply may begin after the requested offset because of retention, but never before it.
-        let asked = self.destination_tail.first().and_then(|(at, _)| map.upstream(*at));
+        let asked = self.destination_tail.first().and_then(|(at, _)| self.map.upstream(*at));
         if let Some((asked, got)) = asked.zip(first).filter(|(asked, got)| got < asked) {
             let detail = format!("asked upstream for offset {asked}, got {got}");
             return retry_later(reason::WAITING_UPSTREAM, detail);
@@ -326,7 +325,7 @@ impl LogTailComparison {
                 return Continue(self.handle_missing_offset(checkpoint, history, next));
             }
             next = message.offset + 1;
-            let Some(there) = map.downstream(message.offset) else { continue };
+            let Some(there) = self.map.downstream(message.offset) else { continue };
             let Some(seen) = self.destination_fingerprint_at(there) else { continue };
             if fingerprint(&message) != seen {
                 let detail = format!(
