@@ -207,7 +207,7 @@ mod tests {
             assert!(hits == 0 || NAMES.iter().any(|(named, _)| *named == code), "{code}");
             classified += hits;
         }
-        assert_eq!(classified, 41);
+        assert_eq!(classified, 42);
     }
 
     #[test]

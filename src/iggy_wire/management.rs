@@ -23,7 +23,7 @@ use super::decode::{self, Expect, StreamTotals};
 use super::dialect::Dialect;
 use super::encode::{UnfinishedRequest, buffer_with_blank_header, encode_topic_options};
 use super::error::WireError;
-use super::grants::Query;
+use super::grants::{Grants, Query};
 use super::layout::{Reader, put_consumer, put_name, put_short};
 use super::v010;
 
@@ -168,10 +168,7 @@ pub(super) fn encode_body(
         }
         Request::Tokens => codes::GET_PERSONAL_ACCESS_TOKENS_CODE,
         Request::CreateUser { user, password } => {
-            put_short(&mut body, "user name", user, 1)?;
-            put_short(&mut body, "password", password.expose(), 1)?;
-            body.put_u8(super::users::ACTIVE);
-            super::grants::Grants(None).encode(&mut body);
+            put_new_user(&mut body, user, password.expose())?;
             0
         }
         Request::SetGrants { user, grants } => {
@@ -179,10 +176,7 @@ pub(super) fn encode_body(
             grants.encode(&mut body);
             0
         }
-        _ => {
-            let seen = Expect::of(request).name().to_owned();
-            return Err(WireError::Invalid { what: "request", seen, expected: "a managing one" });
-        }
+        _ => return Err(not_managing(request)),
     };
     Ok(UnfinishedRequest::new(Expect::of(request).operation(), code, body))
 }
@@ -192,6 +186,19 @@ pub(super) fn encode_body(
 pub(crate) fn offset_route(body: &[u8]) -> Result<(Node, Query), WireError> {
     let session = Reader::new(body).bytes(32, "session of a route")?;
     Ok((decode::primary(body)?, Query::Attach(Bytes::copy_from_slice(session))))
+}
+
+fn not_managing(request: &Request) -> WireError {
+    let seen = Expect::of(request).name().to_owned();
+    WireError::Invalid { what: "request", seen, expected: "a managing one" }
+}
+
+fn put_new_user(body: &mut BytesMut, user: &str, password: &str) -> Result<(), WireError> {
+    put_short(body, "user name", user, 1)?;
+    put_short(body, "password", password, 1)?;
+    body.put_u8(super::users::ACTIVE);
+    Grants(None).encode(body);
+    Ok(())
 }
 
 fn put_topic(body: &mut BytesMut, stream: &str, topic: &str) -> Result<(), WireError> {
