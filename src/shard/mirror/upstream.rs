@@ -169,6 +169,9 @@ impl Upstream {
         appended_at: Option<u64>,
     ) -> Accepted<Run> {
         let offsets = run.first_offset()..run.next_offset();
+        // A witness identifies the log instead, and may still reject these messages.
+        let has_witness = self.history.known_log(checkpoint).witness.message.is_some();
+        let appended_at = appended_at.filter(|_| checkpoint.position() > 0 || !has_witness);
         let shown = ShownMessages { offsets, appended_at, log_end: self.reader.end() };
         self.history.ledger_at(checkpoint).accept(run, shown, ctx.now.mono)
     }
