@@ -648,7 +648,7 @@ async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: 
 /// The end of something that the provisioner has asked for.
 enum Completion {
     Answered(Vec<TopicOutcome>),
-    Listed(ListingResult),
+    Listed(Box<ListingResult>),
     /// The existing topic with the nearest name, by missing topic.
     Similar(BTreeMap<TopicName, TopicName>),
 }
@@ -675,7 +675,7 @@ async fn provision(
             machine.share_listings(upstream.is_shared().then(|| upstream.listings.clone()));
             if let Some(listing) = machine.poll_listing(now) {
                 let listed = listing.refresh_and_identify(&upstream.main, fastrand::u64(..));
-                in_flight.push(listed.map(Completion::Listed).boxed_local());
+                in_flight.push(listed.map(Box::new).map(Completion::Listed).boxed_local());
             }
             let missing = machine.typos().take_unasked();
             if !missing.is_empty() {
@@ -769,7 +769,8 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
         Completion::Similar(found) => machine.typos().handle_similar(found),
         Completion::Listed(listed) => {
             source.read_shared_topics(control, machine);
-            let losses = machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());
+            let losses =
+                machine.handle_listed(now, *listed, &mut control.destinations.borrow_mut());
             for loss in losses {
                 control.handle_loss(&source.plan.key, LedgerChange::Record(loss));
             }
