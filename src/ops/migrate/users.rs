@@ -49,7 +49,7 @@ impl Passwords {
             };
             let (user, password) = line.split_once(':').ok_or_else(|| wrong("no ':'"))?;
             if let Some(problem) = credential_problem(user).or(credential_problem(password)) {
-                return Err(wrong(&problem));
+                return Err(wrong(problem));
             }
             if passwords.insert(user.to_owned(), password.into()).is_some() {
                 return Err(wrong("a repeated user"));

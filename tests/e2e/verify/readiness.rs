@@ -218,7 +218,9 @@ fn permissions_are_compared_by_name_and_synced_on_request() {
 
     rig.config = plain;
     let report = rig.json(&cutover(&["--dry-run"]), 0);
-    assert_eq!(kinds(&report["readiness"]["warnings"]), ["users_missing", "standalone_consumers"]);
+    // The stream `local` has taken upstream's id.
+    let expected = ["users_missing", "standalone_consumers", "ids_differ"];
+    assert_eq!(kinds(&report["readiness"]["warnings"]), expected);
     both.up.set_user("iggy", "iggy", &["read_streams"]).unwrap();
     rig.says(&CUTOVER, 0, &["warning: users and permissions were not compared", "read_users"]);
 }
