@@ -95,7 +95,8 @@ fn check_takes_no_round_trip_for_each_table() {
         tables.iter().map(|it| format!("create table {it} (id serial primary key);")).collect();
     let mut stage = stage_with(&sql, "");
     let proxy = crate::support::Proxy::start(&stage.pg.address());
-    proxy.delay(std::time::Duration::from_millis(15));
+    // A busy server answers slowly, and the queries that follow its answers must still coalesce.
+    proxy.delay(std::time::Duration::from_millis(100));
     stage.connection = stage.pg.url().replace(&stage.pg.address(), &proxy.address().to_string());
     for (kind, keys) in [("postgres_poll", ""), ("postgres_cdc", "snapshot = 'initial'")] {
         stage.kind = kind;
