@@ -116,7 +116,7 @@ pub struct AdmissionPlan {
     /// The dead-letter topic, which is always admitted.
     pub dead_letter: Option<TopicName>,
     /// The topics of this cluster that mirrors in the same configuration write to. They are refused
-    /// in every mode, because a foreign message would stop the mirror. They are sorted.
+    /// in every mode, because a foreign message would stop the mirror. The list is sorted.
     pub mirrored: Vec<TopicName>,
 }
 

@@ -101,8 +101,8 @@ impl CopyState<'_> {
         }
     }
 
-    /// Reports the offsets before the `start` of a new copy that were `owed_from` a lower one. A
-    /// crash may have made the server skip them, and then they never had a message.
+    /// Reports the offsets from `owed_from` up to the `start` of a new copy as a loss. They may
+    /// never have held messages, because a server skips offsets after a crash.
     fn report_skipped_start(&mut self, ctx: &Ctx<'_>, owed_from: Option<u64>, start: u64) {
         match owed_from.filter(|first| may_span_hole(*first..start)) {
             None => self.checkpoint.record_gap_before_start(ctx, owed_from),

@@ -61,7 +61,7 @@ pub(crate) enum RequestPurpose {
     Poll,
     /// To write a mirror's messages to the destination.
     Send,
-    /// To stage a mirror's send, until that is completed, or to check a connection for staging.
+    /// To transmit a mirror's next send ahead of its turn, or to check a connection for that use.
     Staging,
     /// To write a routed feed's messages from one partition queue.
     RoutedSend(QueueId),
