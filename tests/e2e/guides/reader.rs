@@ -3,6 +3,7 @@
 //! | block | action |
 //! |---|---|
 //! | `toml` | saved under the name in its first line, or else appended to the last file |
+//! | `toml` | a `tidegate.toml` without `[daemon]` continues the starter file of `install.md` |
 //! | `toml` | if the last file has its first table already, it replaces the file from there on |
 //! | `sql` | run by psql as the superuser, in the database of the last `\connect` |
 //! | `sh` | run by bash, and must succeed; a last line `tidegate run …` keeps running |
@@ -12,7 +13,7 @@
 use std::fs;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -78,7 +79,7 @@ impl Reader {
         let places = Places { addresses: addresses.into_iter().collect(), root: root.clone() };
         fs::write(root.join(".curlrc"), places.curlrc(&closed.address().to_string()))
             .expect("a file");
-        // The guides create it.
+        // The guides create it, or `completed` does.
         fs::remove_dir(home.state_dir()).expect("an empty directory");
         fs::create_dir(root.join("bin")).expect("a directory");
         symlink(env!("CARGO_BIN_EXE_tidegate"), root.join("bin/tidegate")).expect("a link");
@@ -119,7 +120,7 @@ impl Reader {
         let mut output = String::new();
         for _ in 0..count {
             let block = page.take(heading);
-            let text = self.localize(&block.text);
+            let text = self.localize(&self.completed(&block.text));
             output = match (block.language.as_str(), page.take_output()) {
                 ("toml", None) => self.save(&text),
                 ("sql", None) => self.sql(&text),
@@ -141,6 +142,21 @@ impl Reader {
             }
             self.follow(&mut page, &heading, 1);
         }
+    }
+
+    /// Adds what `config init` provides to a file that shows only sources, or also clusters.
+    fn completed(&self, text: &str) -> String {
+        const NAME: &str = "# tidegate.toml\n";
+        let Some(rest) = text.strip_prefix(NAME).filter(|it| !it.contains("[daemon]")) else {
+            return text.to_owned();
+        };
+        let page = include_str!("../../../docs/guides/install.md");
+        let (_, start) = page.split_once(NAME).expect("the starter file");
+        let end = if rest.contains("[clusters.") { "[clusters." } else { "```" };
+        let (start, _) = start.split_once(end).expect("the end of the block");
+        let mut directory = fs::DirBuilder::new();
+        directory.recursive(true).mode(0o700).create(self.home.state_dir()).expect("a directory");
+        format!("{NAME}{start}\n{rest}")
     }
 
     /// Returns the whole file.

@@ -27,7 +27,7 @@ impl Sites {
         let north = Loopbacks::start(heading)?;
         reader.replace_address("10.2.0.1:8090", north.up.address());
         let (mut common, rest) = Page::open("guides/topologies").split(TOPOLOGIES[0]);
-        reader.follow(&mut common, COMMON, 2);
+        reader.follow(&mut common, COMMON, 1);
         common.assert_all_ran();
         let mut page = rest.split(heading).1;
         if let Some(next) = TOPOLOGIES.iter().skip_while(|name| **name != heading).nth(1) {
