@@ -330,40 +330,28 @@ fn every_failure_in_the_documents_names_a_test_that_exists() {
         .flat_map(|name| words(&read(&PathBuf::from(format!("docs/reference/{name}.md")))))
         .collect();
     let mut wrong = Vec::new();
-    let mut rows = 0;
-    let path = Path::new("docs/reference/delivery.md");
-    for (index, line) in read(path).lines().enumerate().filter(|(_, line)| line.starts_with("| ")) {
-        let cells: Vec<&str> = line.trim_matches('|').split('|').collect();
-        let place = format!("{}:{}", path.display(), index + 1);
-        let [_, _, seen, shown] = cells[..] else {
-            wrong.push(format!("{place}: {} cells, not 4", cells.len()));
-            continue;
-        };
-        if shown.trim() == "test" {
-            continue;
-        }
-        rows += 1;
-        if !shown.contains('`') {
-            wrong.push(format!("{place}: no test shows it"));
-        }
-        for test in ticked(shown).iter().filter(|test| !exists(test)) {
-            wrong.push(format!("{place}: there is no test `{test}`"));
-        }
+    let delivery = read(Path::new("docs/reference/delivery.md"));
+    let mut promises = lines_by_heading(&delivery, "| ");
+    promises.values_mut().for_each(|rows| rows.retain(|row| !row.starts_with("| failure |")));
+    for row in promises.values().flatten() {
+        let seen = row.trim_matches('|').rsplit('|').next().unwrap_or_default();
         let names = ticked(seen).into_iter().filter(|name| name.contains('_'));
         for name in names.flat_map(|name| words(&name)).filter(|name| !known.contains(name)) {
-            wrong.push(format!("{place}: no other document knows `{name}`"));
+            wrong.push(format!("delivery.md: no other document knows `{name}`"));
         }
     }
-    assert!(rows > 40, "only {rows} rows found: the scan is broken");
     let security = read(Path::new("SECURITY.md"));
-    let promises = security
-        .lines()
-        .filter(|line| line.starts_with("| "))
-        .filter_map(|line| line.rsplit(" | ").next());
-    let named: Vec<String> = promises.flat_map(ticked).filter(|name| name.contains('_')).collect();
-    assert!(named.len() > 20, "only {named:?} found: the scan is broken");
-    for test in named.iter().filter(|test| !exists(test)) {
-        wrong.push(format!("SECURITY.md: there is no test `{test}`"));
+    promises.extend(lines_by_heading(&security, "* ").remove_entry("Protections"));
+    let guarantees = read(Path::new("docs/internals/guarantees.md"));
+    let shown = lines_by_heading(&guarantees, "* ");
+    assert!(shown.values().flatten().count() > 60, "only {shown:?} found: the scan is broken");
+    let [promised, tested] = [&promises, &shown]
+        .map(|lists| Vec::from_iter(lists.iter().map(|(heading, list)| (*heading, list.len()))));
+    assert_eq!(promised, tested, "on the left the promises, on the right guarantees.md");
+    for item in shown.values().flatten() {
+        if ticked(item).is_empty() || !ticked(item).iter().all(|test| exists(test)) {
+            wrong.push(format!("guarantees.md: a test is missing in {item}"));
+        }
     }
     assert_none(&wrong);
 }
@@ -492,6 +480,20 @@ fn import_table() -> BTreeMap<String, Allowed> {
     }
     assert!(table.len() > 8, "only {} rows found in the import table", table.len());
     table
+}
+
+/// The lines of a page that begin with `start`, by the nearest heading above them.
+fn lines_by_heading<'p>(page: &'p str, start: &str) -> BTreeMap<&'p str, Vec<&'p str>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    let mut heading = "";
+    for line in page.lines() {
+        if line.starts_with('#') {
+            heading = line.trim_start_matches(['#', ' ']);
+        } else if line.starts_with(start) {
+            found.entry(heading).or_default().push(line);
+        }
+    }
+    found
 }
 
 /// The texts between backticks.
