@@ -145,18 +145,26 @@ impl Reader {
     }
 
     /// Adds what `config init` provides to a file that shows only sources, or also clusters.
+    /// Mirrors that show no clusters have those of `mirror.md`.
     fn completed(&self, text: &str) -> String {
         const NAME: &str = "# tidegate.toml\n";
         let Some(rest) = text.strip_prefix(NAME).filter(|it| !it.contains("[daemon]")) else {
             return text.to_owned();
         };
-        let page = include_str!("../../../docs/guides/install.md");
-        let (_, start) = page.split_once(NAME).expect("the starter file");
-        let end = if rest.contains("[clusters.") { "[clusters." } else { "```" };
-        let (start, _) = start.split_once(end).expect("the end of the block");
+        let between = |page: &'static str, start: &str, end: &str| {
+            let page = &page[page.find(start).expect("the start of a part")..];
+            &page[..page.find(end).expect("the end of a part")]
+        };
+        let install = include_str!("../../../docs/guides/install.md");
+        let mirror = include_str!("../../../docs/guides/mirror.md");
+        let clusters = match (rest.contains("[clusters."), rest.contains("from = \"east\"")) {
+            (true, _) => "",
+            (false, true) => between(mirror, "[clusters.", "[sources."),
+            (false, false) => between(install, "[clusters.", "```"),
+        };
         let mut directory = fs::DirBuilder::new();
         directory.recursive(true).mode(0o700).create(self.home.state_dir()).expect("a directory");
-        format!("{NAME}{start}\n{rest}")
+        format!("{}{clusters}\n{rest}", between(install, NAME, "[clusters."))
     }
 
     /// Returns the whole file.

@@ -233,7 +233,7 @@ fn the_alerts_pass_their_unit_tests_and_each_has_a_firing_and_a_quiet_case() {
     assert_eq!(BTreeSet::from_iter(find_all(firing, &tests)), names, "firing");
     let quiet = r"alertname: (\w+), exp_alerts: \[\]";
     assert_eq!(BTreeSet::from_iter(find_all(quiet, &tests)), names, "quiet");
-    let documented = find_all(r"\| `(Tidegate\w+)` \|", &read("../docs/reference/metrics.md"));
+    let documented = find_all(r"`(Tidegate\w+)`", &read("../docs/reference/metrics.md"));
     assert_eq!(BTreeSet::from_iter(documented), names, "docs/reference/metrics.md");
 }
 
