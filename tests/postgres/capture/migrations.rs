@@ -221,11 +221,14 @@ fn a_partition_that_comes_and_goes_right_after_a_truncate_is_repaired() {
 fn a_partition_that_comes_and_goes_during_a_repair_is_repaired() {
     let test = "a_partition_that_comes_and_goes_during_a_repair_is_repaired";
     let old = "create table old partition of t default; insert into t values (0)";
-    let stage = Stage::new(&format!("{ROOT}; {old}"), SOURCE);
+    // A source without acks soon stops reading, unless one of its topics has nothing pending.
+    let idle = "create table idle (id int primary key)";
+    let mut stage = Stage::new(&format!("{ROOT}; {old}; {idle}"), SOURCE);
+    stage.cluster = "request_timeout = \"5m\"".to_owned();
     let Some(control) = stage.switches(test) else { return };
-    started(&stage, 1).stop();
-    stage.pg.sql("drop table old");
-    control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
+    started(&stage, 2).stop();
+    stage.pg.sql("insert into idle values (1); drop table old");
+    control.fault(Fault::HoldReply, Scope::sends().topic(&stage.stream, "t"), Times::UntilCleared);
     let mut daemon = stage.streaming();
     eventually(limit(), "the first TRUNCATE", || when(control.held() > 0));
     // While a send is held, only a commit moves `received`. The server may write more WAL after the
