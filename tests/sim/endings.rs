@@ -332,7 +332,7 @@ impl Trial {
         }
         let (certain, suspected) = self.reported();
         let reported = certain + suspected;
-        assert!(reported >= seen_lost, "{}: {reported} of {seen_lost}", seeds::UNDERCOUNT);
+        assert!(reported >= seen_lost, "too few losses: {reported} of {seen_lost}");
         assert!(certain <= lost || self.has_killed, "{certain} are reported, {lost} are lost");
     }
 }

@@ -17,9 +17,6 @@ const SEEDS: u64 = 500;
 /// `scripts/soak coverage` runs them.
 const COVERAGE_SEEDS: u64 = 30_000;
 
-/// Begins the words of a seed in which fewer messages are reported as lost than were seen and lost.
-pub const UNDERCOUNT: &str = "too few losses are reported";
-
 /// A number from the environment.
 pub fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -110,11 +107,6 @@ pub fn run_those(is_wanted: impl Fn(u64) -> bool) {
 
 /// Runs a trial with the seed `SEED`, or with `SEEDS` or `count` seeds from `FIRST_SEED` on.
 pub fn run_trials(count: u64, run: fn(u64)) {
-    run_counting_trials(count, 0, run);
-}
-
-/// The same, but up to `percent` of the seeds may end in an [`UNDERCOUNT`].
-pub fn run_counting_trials(count: u64, percent: usize, run: fn(u64)) {
     if let Some(seed) = variable("SEED") {
         return run(seed);
     }
@@ -126,9 +118,8 @@ pub fn run_counting_trials(count: u64, percent: usize, run: fn(u64)) {
         Some(format!("SEED={seed}: {}", first_words(&why, 300)))
     });
     let failed: Vec<_> = outcomes.into_iter().flatten().collect();
-    let percent = variable("UNDERCOUNTS").map_or(percent, |it| it as usize);
     assert!(
-        failed.iter().all(|why| why.contains(UNDERCOUNT)) && failed.len() * 100 <= count * percent,
+        failed.is_empty(),
         "{} seeds failed:\n{}",
         failed.len(),
         failed[..failed.len().min(100)].join("\n")

@@ -117,9 +117,15 @@ impl Sightings {
     }
 
     fn record(&mut self, log: usize, look: Look) {
+        // A reply about a later log has overtaken this one.
+        if self.logs[log + 1..].iter().any(|later| !later.looks.is_empty()) {
+            return;
+        }
         let SightedLog { looks, latest_end, former_end, .. } = &mut self.logs[log];
         *latest_end = Some(look.end);
-        former_end.take_if(|end| *end != look.end || look.has_messages);
+        // A reply without messages does not tell a log of one message from an empty one.
+        former_end
+            .take_if(|end| (*end != look.end && (*end, look.end) != (1, 0)) || look.has_messages);
         if former_end.is_some() {
             return;
         }
@@ -189,7 +195,10 @@ impl Tap {
         let Some(log) = self.log.filter(|_| is_watched) else { return };
         for (_, finding) in result.iter().flatten().filter(|(partition, _)| *partition == 0) {
             let look = match finding {
-                Finding::Messages { kept: Some(polled), .. } => look_of_poll(polled, now),
+                // Like a lookup, a long poll only tells a feed to look.
+                Finding::Messages { kept: Some(polled), .. } => {
+                    Look { has_messages: false, ..look_of_poll(polled, now) }
+                }
                 Finding::CurrentOffset(offset) => {
                     Look { at: now, end: end_of(*offset, false), has_messages: false }
                 }

@@ -70,7 +70,7 @@ pub struct Reader {
     awaits_initial_offset: bool,
     anchor: Anchor,
     /// What a witness or a read-ahead reply has shown of the messages before the cursor.
-    pub(crate) saved_append_time: Option<AppendTime>,
+    pub(crate) known_append_time: Option<AppendTime>,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
@@ -120,7 +120,7 @@ impl Reader {
             other_message: None,
             awaits_initial_offset: false,
             anchor: Anchor::default(),
-            saved_append_time: None,
+            known_append_time: None,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
             tie_in_flight: Tie::Later,
@@ -684,7 +684,7 @@ impl Reader {
         }
         let run = fetched.messages_after(last_offset, last_message)?;
         let (micros, _) = run.last_append_time_and_message_len();
-        self.saved_append_time = Some(AppendTime { offset: run.next_offset() - 1, micros });
+        self.known_append_time = Some(AppendTime { offset: run.next_offset() - 1, micros });
         // The reply may be older than others, so it must not lower the end or the time of its
         // confirmation.
         self.reported_end_offset = self.reported_end_offset.max(end);
@@ -745,7 +745,7 @@ impl Reader {
     /// Whether a message appended at `micros` is newer than the one that was read at `offset`.
     fn is_too_new(&self, offset: u64, micros: u64) -> bool {
         let own = self.append_time().filter(|it| it.offset == offset);
-        own.or(self.saved_append_time).is_some_and(|known| known.rules_out(offset, micros))
+        own.or(self.known_append_time).is_some_and(|known| known.rules_out(offset, micros))
     }
 
     /// Checks that a reply begins at the requested offset. If the poll read the last message again,

@@ -127,6 +127,24 @@ impl TopicLedgers {
         }
     }
 
+    /// Takes the reply to a poll of the reader.
+    pub fn observe_reply(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (name, saved): Subject<'_>,
+        id: u32,
+        shown: ShownLog,
+        by: &Observer<'_>,
+    ) {
+        let ledger = self.get(saved, id);
+        let before = ledger.identities();
+        ledger.observe_reply(shown, saved.cursor(id).witness(), by, cx.now.mono);
+        if ledger.identities() != before {
+            cx.request(Action::Save);
+        }
+        report_losses(cx, name, ledger);
+    }
+
     /// Returns whether the head of the log in this `row` of a lookup must be polled.
     pub fn poll_head(&mut self, row: &PartitionInfo) -> bool {
         self.by_partition.get_mut(&row.id).is_some_and(|ledger| ledger.poll_head(row.end()))
@@ -149,12 +167,13 @@ impl TopicLedgers {
         if let Some(first) = shown.first.filter(|_| awaits_start(cursor, before)) {
             ledger.observe_start(first.offset, cx.now.mono);
         }
-        let head = ledger.later_head();
         ledger.observe_head(shown, cursor.witness(), by, cx.now.mono);
-        if (ledger.balance(), ledger.later_head()) != (before, head) || cursor.next == 0 {
+        if ledger.balance() != before || ledger.knows_more_than(cursor.next) {
             cx.request(Action::Save);
         }
-        report_losses(cx, name, ledger).is_some() || ledger.balance().ending != before.ending
+        report_losses(cx, name, ledger).is_some()
+            || ledger.balance().ending != before.ending
+            || ledger.awaits_lookup()
     }
 
     /// Moves a cursor that has read nothing yet to the `start` of its log. The messages before it

@@ -307,11 +307,13 @@ pub(crate) fn rewound(
     let place = position.place(name);
     let topic = &mut position.topics[place];
     // The logs that have followed the read one are still owed.
+    let cursors = &topic.partitions;
     topic.ledgers.retain(|id, bytes| {
         if partition.is_some_and(|partition| partition != *id) {
             return true;
         }
         let mut ledger = Ledger::decode(bytes).unwrap_or_default();
+        ledger.record_position(cursors.get(id).map_or(0, |cursor| cursor.next));
         ledger.end_reading(Millis(0));
         *bytes = ledger.encode(UnixMicros(0));
         ledger.knows_more_than(0)

@@ -21,7 +21,7 @@ use super::topic::UpstreamTopic;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
 use crate::config::RoutedMirrorPlan;
-use crate::iggy_wire::{Record, Reply, Request};
+use crate::iggy_wire::{Record, Reply, Request, Verify};
 use crate::ingest::iggy::evidence::Evidence;
 use crate::ingest::iggy::ledger::Accepted;
 use crate::ingest::iggy::watcher::TopicChange;
@@ -327,12 +327,12 @@ impl UpstreamSession {
                 let cursor = position.cursor(topic.place, id);
                 let balance = topic.ledgers.balance(id);
                 let seen = balance.end.max(evidence.end(name, created_at, id));
-                let end = if cursor.awaits_time() { end } else { end.max(seen) };
                 // The messages of a log that is too short may all be new.
                 let is_short = end < cursor.next && cursor.basis != Basis::Configured;
                 if is_short || partition.is_contradicted() || balance.ending.is_some() {
                     return None;
                 }
+                let end = if cursor.awaits_time() { end } else { end.max(seen) };
                 lag = lag.saturating_add(end.saturating_sub(cursor.next));
                 as_of = as_of.min(evidence.date_end(name, created_at, at)?);
             }
@@ -391,9 +391,15 @@ impl UpstreamSession {
             (CreateTopic(topic), _) => self.topics[topic].creation = None,
             // A later look has overtaken these answers. Their requests stay due.
             (Lookup(topic), _) if asked_at < self.topics[topic].looked_at => {}
-            (Poll(topic, id), _)
+            (Poll(topic, id), answer)
                 if asked_at < self.topics[topic].looked_at
-                    && self.topics[topic].ledgers.balance(id).ending.is_some() => {}
+                    && self.topics[topic].ledgers.balance(id).ending.is_some() =>
+            {
+                if let LinkAnswer::Polled(polled, _) = answer {
+                    let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
+                    self.count_reply(cx, position, (topic, id), &polled, &records);
+                }
+            }
             (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
                 return self.handle_lookup(cx, position, topic, info.as_ref(), is_acked);
             }

@@ -19,7 +19,7 @@ use crate::config::OnHistoryChanged;
 use crate::iggy_client::event::ConnId;
 use crate::iggy_wire::uptime::started_by;
 use crate::iggy_wire::v08::CreationTime;
-use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, Reply, TopicInfo};
+use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record, Reply, TopicInfo, Verify};
 use crate::ingest::iggy::fingerprint::{end_of_log_shown, fingerprint, is_from_deleted_topic};
 use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause, Move, Passing};
 use crate::ingest::iggy::log_identity::{
@@ -255,6 +255,7 @@ impl UpstreamHistory {
     /// Returns the verdict on a poll of the log that is `known`.
     pub fn judge_poll(&mut self, ctx: &Ctx<'_>, known: &KnownLog, shown: ShownLog) -> Verdict {
         let by = self.node.observer(ctx.conns);
+        self.ledger.observe_reply(shown, known.witness, &by, ctx.now.mono);
         let verdict = self.judge.observe(known, &Observation::Poll(shown), &by, ctx.now.mono);
         if matches!(verdict.likely_ending(), Some(Ending::Rewritten(_))) {
             // The lookups that confirm the verdict describe the next log.
@@ -283,12 +284,12 @@ impl UpstreamHistory {
         let verdict = self.judge.observe(&known, &Observation::Poll(shown), &by, now);
         let is_witness = shown.first.map(ShownMessage::identity) == known.witness.message;
         self.ledger.record_position(checkpoint.position());
+        self.ledger.observe_reply(shown, known.witness, &by, now);
         match verdict.likely_ending() {
             Some(Ending::Rewritten(_)) => self.ledger.observe_other_log(shown.end),
             _ if verdict != Verdict::Continue || shown.first.is_none() => {}
             _ if is_witness => self.ledger.observe_poll(shown.end, &by, now),
             _ if checkpoint.state_entry().last.is_none() => {
-                self.ledger.observe_first_message();
                 self.adopt_witness(checkpoint, shown.first)
             }
             _ => {}
@@ -300,11 +301,10 @@ impl UpstreamHistory {
         self.ledger.has_later_log() && self.ledger.poll_head(self.balance().later_end)
     }
 
-    pub fn handle_head(&mut self, conns: &Conns, shown: ShownLog, now: Millis) {
-        if self.ledger.has_later_log() {
-            self.ledger.observe_head(shown, Witness::default(), &self.node.observer(conns), now);
-            self.is_witness_unsaved = true;
-        }
+    /// Shows the ledger a reply that the judge may not get to see.
+    pub fn count_reply(&mut self, conns: &Conns, polled: &Polled, now: Millis) {
+        let shown = shown_log(0, 0, polled, &polled.scan(Verify::Full).unwrap_or_default());
+        self.ledger.observe_reply(shown, self.witness, &self.node.observer(conns), now);
     }
 
     /// Takes a lookup that was made to keep the lag of a feed current while it does not poll.
@@ -529,7 +529,6 @@ impl UpstreamHistory {
         self.withheld_since = None;
         self.judge.clear();
         self.topic.handle_outage();
-        self.ledger.restart_grace_periods();
         self.renames.awaited_since = None;
     }
 

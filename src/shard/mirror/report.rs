@@ -76,7 +76,9 @@ impl<'a> FeedReporter<'a> {
             let is_short = (1..checkpoint.position()).contains(&end)
                 && !checkpoint.is_at_initial_offset(self.parts.config.plan.initial_offset);
             // The messages of a log that is too short may all be new.
-            let is_known = reader.knows_end() && !is_short && !history.is_contradicted();
+            let is_doubted =
+                history.is_contradicted() || (!self.is_copying && balance.later_waiting > 0);
+            let is_known = reader.knows_end() && !is_short && !is_doubted;
             // What upstream has shown waits until it is copied or reported.
             is_known.then_some(end.max(balance.end))
         }

@@ -159,19 +159,15 @@ impl Upstream {
         true
     }
 
-    /// Shows the ledger the messages that the reader has just read. `appended_at` is the time of
-    /// the reply's first record.
+    /// Shows the ledger the messages that the reader has just read.
     pub fn accept(
         &mut self,
         checkpoint: &MirrorCheckpoint,
         ctx: &Ctx<'_>,
         run: Run,
-        appended_at: Option<u64>,
     ) -> Accepted<Run> {
         let offsets = run.first_offset()..run.next_offset();
-        // A witness identifies the log instead, and may still reject these messages.
-        let has_witness = self.history.known_log(checkpoint).witness.message.is_some();
-        let appended_at = appended_at.filter(|_| checkpoint.position() > 0 || !has_witness);
+        let (appended_at, _) = run.last_append_time_and_message_len();
         let shown = ShownMessages { offsets, appended_at, log_end: self.reader.end() };
         self.history.ledger_at(checkpoint).accept(run, shown, ctx.now.mono)
     }
@@ -251,7 +247,7 @@ impl Upstream {
         last: Option<Fingerprint>,
     ) {
         self.reader.seek(checkpoint.position(), last);
-        self.reader.saved_append_time = self.history.known_log(checkpoint).witness.appended;
+        self.reader.known_append_time = self.history.known_log(checkpoint).witness.appended;
         self.next_recorded_gap = checkpoint.next_recorded_gap();
         if checkpoint.is_at_initial_offset(initial) {
             self.reader.wait_for_cursor();

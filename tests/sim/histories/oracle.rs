@@ -20,7 +20,6 @@ use crate::status::Status;
 use crate::status::losses::{LossKind, LossLedger};
 
 use crate::sim::histories::engine::Report;
-use crate::sim::seeds::UNDERCOUNT;
 use crate::sim::sightings::{IDENTIFY_TIME, Look, Sightings};
 
 /// A running daemon looks at a message within this many microseconds, even if it cannot copy it.
@@ -81,6 +80,9 @@ struct Life {
     trims: Vec<(u64, u64)>,
     /// The offset after the last message that was copied or unwanted when the log ended.
     final_position: u64,
+    /// Retention had removed the offsets below this one before a crash. No later reply tells them
+    /// from skipped offsets, so only a look at the log before the crash counts for them.
+    untraceable_below: u64,
 }
 
 /// The events after which a mirror may send a message again. None excuses a missing message.
@@ -113,14 +115,22 @@ pub struct Oracle {
     /// The true losses that the logs do not show: uncopied messages that have returned in a later
     /// log, and the messages of other partitions.
     pub other_losses: u64,
+    /// Whether the state directory was restored from a backup.
+    pub has_restored_state: bool,
     pub repeats: Repeats,
 }
 
 impl Oracle {
     pub fn new(grace: u64, now: u64) -> Oracle {
         let content = Content::default();
-        let first =
-            Life { creation: 0, began_at: now, content, trims: Vec::new(), final_position: 0 };
+        let first = Life {
+            creation: 0,
+            began_at: now,
+            content,
+            trims: Vec::new(),
+            final_position: 0,
+            untraceable_below: 0,
+        };
         Oracle {
             grace,
             lives: vec![first],
@@ -129,6 +139,7 @@ impl Oracle {
             written: 0,
             has_returned_messages: false,
             other_losses: 0,
+            has_restored_state: false,
             repeats: Repeats::default(),
         }
     }
@@ -192,7 +203,15 @@ impl Oracle {
         self.life_mut().final_position = position;
         let creation = self.creation() + usize::from(origin == Origin::Creation);
         let trims = Vec::from_iter((content.log_start > 0).then_some((now, content.log_start)));
-        self.lives.push(Life { creation, began_at: now, content, trims, final_position: 0 });
+        let untraceable_below = if content.skipped > 0 { content.log_start } else { 0 };
+        self.lives.push(Life {
+            creation,
+            began_at: now,
+            content,
+            trims,
+            final_position: 0,
+            untraceable_below,
+        });
     }
 
     /// A message that was gone is upstream again. Its loss may have been reported meanwhile.
@@ -257,7 +276,7 @@ impl Oracle {
             let lost = total(ledger);
             assert!(
                 uncopied <= lost + lag,
-                "{UNDERCOUNT}: {lost} are lost and {lag} wait, of {uncopied}: {report:?}"
+                "too few losses: {lost} are lost and {lag} wait, of {uncopied}: {report:?}"
             );
         }
     }
@@ -267,13 +286,15 @@ impl Oracle {
         let (Some(0), Some(as_of)) = (report.lag, report.lag_as_of) else { return };
         if let Some(entry) = self.waiting().next() {
             let message = self.describe(entry.serial);
-            assert!(as_of <= entry.appended_at, "a lag of 0 hides {message}: {report:?}");
+            // A restored message has been upstream only since the restore.
+            let held_since = entry.appended_at.max(self.life().began_at);
+            assert!(as_of <= held_since, "a lag of 0 hides {message}: {report:?}");
         }
         // The report of an ended log may wait for the news of a rename, or for a majority.
         if report.condition.status == Status::Running && as_of > self.life().began_at + NOTICE {
             let uncopied = self.uncopied(sightings, as_of).len() as u64;
             let lost = total(ledger);
-            assert!(uncopied <= lost, "{UNDERCOUNT}: {lost} of {uncopied}, beside a lag of 0");
+            assert!(uncopied <= lost, "too few losses: {lost} of {uncopied}, beside a lag of 0");
         }
     }
 
@@ -296,7 +317,7 @@ impl Oracle {
     pub fn check_balance(&self, sightings: &Sightings, ledger: &LossLedger) {
         let reported = total(ledger);
         let least = self.least_lost(sightings);
-        assert!(reported >= least, "{UNDERCOUNT}: {reported} of {least}: {:?}", ledger.losses);
+        assert!(reported >= least, "too few losses: {reported} of {least}: {:?}", ledger.losses);
     }
 
     /// Checks that nothing waits in a running source that has had the time to catch up.
@@ -328,14 +349,14 @@ impl Oracle {
     fn uncopied(&self, sightings: &Sightings, time: u64) -> BTreeSet<Serial> {
         let mut owed: Vec<(usize, Range<u64>)> = Vec::new();
         let is_known =
-            |log: &usize| !sightings.looks(*log).is_empty() || self.lives[*log].final_position > 0;
+            |log: &usize| !sightings.looks(*log).is_empty() || self.position(&self.lives[*log]) > 0;
         for log in (0..self.lives.len()).filter(is_known) {
-            let mut owed_from = 0;
+            let mut owed_from = self.lives[log].untraceable_below;
             if let Some((previous, offsets)) = owed.last_mut()
                 && let Some(position) = self.hidden_position(sightings, *previous, log)
             {
                 // To any observer this is one log, whose offsets from the position on are new.
-                owed_from = position.max(offsets.start);
+                owed_from = owed_from.max(position).max(offsets.start);
                 offsets.end = offsets.end.min(owed_from);
             }
             owed.push((log, owed_from..sightings.seen(log, time)));
@@ -356,7 +377,9 @@ impl Oracle {
     fn hidden_position(&self, sightings: &Sightings, previous: usize, log: usize) -> Option<u64> {
         let old = &self.lives[previous];
         let new = &self.lives[log];
-        let (covered_at, _) = new.trims.iter().find(|(_, start)| *start >= old.final_position)?;
+        // A restored state may have any position, once it has adopted the copies that it finds.
+        let least = if self.has_restored_state { 1 } else { old.final_position };
+        let (covered_at, start) = new.trims.iter().find(|(_, start)| *start >= least)?;
         let old_end = sightings.seen(previous, u64::MAX);
         let regrowth = new.content.entries.iter().find(|entry| entry.offset + 1 >= old_end);
         let reveals = |look: &Look| {
@@ -365,7 +388,7 @@ impl Oracle {
             (look.end < old_end && stays_short) || (look.has_messages && is_in_time)
         };
         let is_hidden = old.creation == new.creation && !sightings.looks(log).iter().any(reveals);
-        is_hidden.then(|| self.position(old))
+        is_hidden.then(|| if self.has_restored_state { *start } else { self.position(old) })
     }
 
     /// `seen - owed_from - copied - waiting`.

@@ -25,8 +25,7 @@ fn find_failure(engine: Engine) -> Option<(String, String)> {
     });
     let in_seed = |seed| {
         let why = seeds::quietly(|| run_seed(engine, seed)).err()?;
-        // A few seeds count too little without any planted bug.
-        (!why.contains(seeds::UNDERCOUNT)).then(|| (format!("seed {seed}"), why))
+        Some((format!("seed {seed}"), why))
     };
     in_story.or_else(|| (0..100).find_map(in_seed))
 }

@@ -9,8 +9,6 @@ use crate::sim::scenario::{EAST, Policy};
 use crate::sim::seeds;
 
 const ACTS: usize = 10;
-/// The share of the seeds in which a mirror may still report too few losses. The aim is 0.
-const UNDERCOUNT_PERCENT: usize = 5;
 /// A pause of this many milliseconds lets the mirror learn of every message.
 const LONG_PAUSE: u64 = NOTICE / 1000 + 1000;
 
@@ -310,17 +308,49 @@ impl Play {
 
 #[test]
 fn a_plain_mirror_copies_or_reports_every_message() {
-    seeds::run_counting_trials(300, UNDERCOUNT_PERCENT, |seed| run_seed(Engine::Plain, seed));
+    seeds::run_trials(300, |seed| run_seed(Engine::Plain, seed));
 }
 
 #[test]
 fn a_routed_mirror_copies_or_reports_every_message() {
-    seeds::run_counting_trials(300, UNDERCOUNT_PERCENT, |seed| run_seed(Engine::Routed, seed));
+    seeds::run_trials(300, |seed| run_seed(Engine::Routed, seed));
 }
 
 #[test]
 fn a_read_ahead_reply_with_an_equal_but_newer_message_is_not_copied() {
     run_seed(Engine::Plain, 272);
+}
+
+#[test]
+fn a_log_that_ends_just_before_a_held_up_copy_begins_is_reported() {
+    [432, 447, 506, 627, 644, 664, 765, 993].into_iter().for_each(|it| run_seed(Engine::Plain, it));
+}
+
+#[test]
+fn a_log_that_only_a_doubted_node_has_shown_is_reported() {
+    [345, 389, 545, 864].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [340, 443, 668, 718].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn a_purge_before_a_crash_is_not_taken_for_a_hole() {
+    run_seed(Engine::Plain, 416);
+}
+
+#[test]
+fn a_node_without_the_first_messages_does_not_confirm_unsaved_copies() {
+    run_seed(Engine::Plain, 881);
+}
+
+#[test]
+fn messages_that_are_copied_or_live_on_are_no_certain_loss() {
+    [656, 755].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [379, 1381, 1540].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn a_short_log_has_no_lag_of_0_although_a_longer_one_was_seen() {
+    [519, 742].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
 }
 
 #[test]

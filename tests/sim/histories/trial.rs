@@ -296,6 +296,7 @@ impl Trial {
         self.sim.world.disk.restore_backup(backup.files);
         self.sim.world.controls = backup.controls;
         self.disguises += 1;
+        self.oracle.has_restored_state = true;
         // What only the discarded state had seen lies between two looks of the restored one.
         self.sim.world.sightings.forget_since(backup.taken_at - SAVE_TIME);
         // A plain mirror recognizes its later copies, unless retention has left nothing to compare.

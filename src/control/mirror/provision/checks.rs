@@ -161,6 +161,9 @@ impl Checks {
         topic: &mut ProvisionedTopic,
         records: &mut ControlRecords,
     ) -> CheckOutcome {
+        if let Some(partition) = topic.uncopied.poll_head() {
+            return CheckOutcome::Ask(ProvisionStep::PollHead { partition });
+        }
         let next_round = now.mono + self.plan.discovery_interval;
         if let Some(until) = self.unmarked_until(now, topic) {
             let since = self.held.get(&topic.name).map_or(now.wall, |wait| wait.since);
@@ -202,10 +205,7 @@ impl Checks {
                 None if self.unused.remove(&topic.name) => {
                     CheckOutcome::Ask(ProvisionStep::FindUpstream)
                 }
-                None => match topic.uncopied.poll_head() {
-                    Some(partition) => CheckOutcome::Ask(ProvisionStep::PollHead { partition }),
-                    None => poll_start(now, topic, records, next_round),
-                },
+                None => poll_start(now, topic, records, next_round),
             },
         }
     }

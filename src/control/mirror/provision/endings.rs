@@ -11,7 +11,7 @@ use super::uncopied::{EndedBacklog, UncopiedLogs};
 use super::{Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::{Polled, TopicInfo, Verify};
-use crate::ingest::iggy::ledger::{Ledger, LossCause};
+use crate::ingest::iggy::ledger::{Balance, Ledger, LossCause};
 use crate::ingest::iggy::log_identity::Observer;
 use crate::shard::mirror::history::shown_log;
 use crate::statefile::FeedState;
@@ -68,10 +68,11 @@ impl Endings {
     /// Records that the feed of a partition has reported its first position. The feed reports the
     /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
     /// of more messages than the feed has `seen`, because the feed began after that purge, nor if
-    /// it began in another topic.
+    /// it began in another topic or after a hold-up.
     pub fn handle_position(&mut self, topic: &ProvisionedTopic, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == topic.name) {
-            let is_unread = topic.bearers.began_elsewhere(loss.backlog.first.topic, partition);
+            let is_unread = loss.backlog.was_held_up
+                || topic.bearers.began_elsewhere(loss.backlog.first.topic, partition);
             let is_purged = loss.backlog.first.cause.is_purge();
             let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
             if loss.unreported.remove(&partition) && !(is_purged && is_unseen) && !is_unread {
@@ -109,10 +110,7 @@ impl Provisioner {
         uncopied.ledgers.values_mut().for_each(|ledger| ledger.observe_lookup(info, &by, now));
         self.collect_endings(now, name, info.is_some());
         if let Some(topic) = self.topics.get_mut(name).filter(|_| deleted_created_at.is_none()) {
-            // A ledger stays while its lookups are in doubt.
-            let is_open =
-                |id: &u32, it: &mut Ledger| !topic.positioned.contains(id) || it.is_in_doubt();
-            topic.uncopied.ledgers.retain(is_open);
+            topic.uncopied.hand_over_settled(&topic.positioned);
         }
     }
 
@@ -122,11 +120,14 @@ impl Provisioner {
         let Some(ledger) = ledger else { return };
         let shown = shown_log(0, 0, polled, &polled.scan(Verify::FramingOnly).unwrap_or_default());
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
-        ledger.observe_head(shown, Witness::default(), &by, now.mono);
+        ledger.observe_reply(shown, Witness::default(), &by, now.mono);
         if let Some(head) = ledger.later_head() {
-            self.rounds.records.save_head(name, id, head);
+            let Balance { later_end, later_waiting, .. } = ledger.balance();
+            let is_successor = later_waiting == later_end && !ledger.is_in_doubt();
+            self.rounds.records.save_head(name, id, head, is_successor);
         }
         self.collect_endings(now, name, true);
+        self.topics.get_mut(name).into_iter().for_each(|topic| topic.uncopied.handle_head(id));
     }
 
     /// Whether a pause or the destination keeps all copies from beginning.
@@ -154,13 +155,18 @@ impl Provisioner {
         for mut backlog in topic.uncopied.take_endings() {
             let cause = backlog.first.cause;
             // Only a purge can have put a feed into another log without its noticing.
-            if has_own_feeds && !cause.is_purge() {
+            if has_own_feeds && !cause.is_purge() && !backlog.was_held_up {
                 let is_begun = |id: u32| {
                     topic.positioned.contains(&id)
                         && !topic.bearers.began_elsewhere(backlog.first.topic, id)
                 };
                 backlog.counts.retain(|partition, _| !is_begun(*partition));
             }
+            // A feed may have copied these messages just before the ending.
+            if backlog.was_held_up && !topic.added.is_empty() {
+                backlog.first.certain_end = backlog.first.first;
+            }
+            topic.uncopied.unreported_endings += 1;
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
             let is_replaced = matches!(cause, LossCause::Replaced | LossCause::Displaced);
             self.endings.pending.push(PendingLoss {
@@ -179,7 +185,8 @@ impl Provisioner {
         let Some(topic) = self.topics.get_mut(name) else { return };
         let is_first = topic.positioned.insert(entry.partition);
         let is_dormant = self.deleted.has_dormant_feeds(name);
-        if !is_dormant && topic.uncopied.exceeds(entry.partition, entry.position) {
+        let is_ahead = topic.uncopied.exceeds(entry.partition, entry.position);
+        if !is_dormant && (is_ahead || topic.uncopied.is_unconfirmed(entry.partition)) {
             topic.request_own_lookup(topic.round_at);
         } else if is_first || entry.upstream_created_at == topic.uncopied.topic_created_at {
             topic.uncopied.hand_over(entry.partition);
@@ -191,28 +198,35 @@ impl Provisioner {
 
     /// Returns the losses that have become certain in logs whose copy had not begun.
     pub(crate) fn take_losses(&mut self, now: Now) -> Vec<Loss> {
-        self.endings.pending.retain(|PendingLoss { name, backlog, .. }| {
+        let is_renamed = |PendingLoss { name, backlog, .. }: &PendingLoss| {
             let is_renamed = |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.first.topic);
-            !(backlog.first.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed))
-        });
+            backlog.first.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed)
+        };
         let is_due = |loss: &mut PendingLoss| {
             let is_reported =
                 loss.unreported.is_empty() || now.mono >= loss.found_at.mono + REPORT_DELAY;
-            is_reported && !loss.awaits_listing
+            is_renamed(loss) || (is_reported && !loss.awaits_listing)
         };
         let due: Vec<_> = self.endings.pending.extract_if(.., is_due).collect();
-        due.into_iter().flat_map(|loss| self.divide_by_names(loss, now.wall)).collect()
+        let lost = due.iter().filter(|loss| !is_renamed(loss));
+        let losses = lost.flat_map(|loss| self.divide_by_names(loss, now.wall)).collect();
+        for loss in due {
+            let Some(topic) = self.topics.get_mut(&loss.name) else { continue };
+            topic.uncopied.unreported_endings = topic.uncopied.unreported_endings.saturating_sub(1);
+            self.rounds.records.save_backlogs(topic, false);
+        }
+        losses
     }
 
     /// The losses of one ending. A former name of the topic has copied a part of each log, which is
     /// no loss, and gets the report of the backlog that was known under it.
-    fn divide_by_names(&self, pending: PendingLoss, now: UnixMicros) -> Vec<Loss> {
+    fn divide_by_names(&self, pending: &PendingLoss, now: UnixMicros) -> Vec<Loss> {
         let PendingLoss { name, backlog, .. } = pending;
         let mut counts = BTreeMap::<&TopicPlan, u64>::new();
         for (partition, count) in &backlog.counts {
             let mut count = *count;
             let former = backlog.ends.get(partition).and_then(|end| {
-                let others = self.topics.values().filter(|topic| topic.name != name);
+                let others = self.topics.values().filter(|topic| topic.name != *name);
                 let backlogs = others.filter_map(|topic| {
                     let known = topic.bearers.backlog_at_rename(backlog.first.topic, *partition);
                     Some((&topic.name, known.filter(|it| it.start <= *end)?, *end))
@@ -225,13 +239,13 @@ impl Provisioner {
                 *counts.entry(former_name).or_default() += share;
                 count -= share;
             }
-            let own = counts.entry(&name).or_default();
+            let own = counts.entry(name).or_default();
             *own = own.saturating_add(count);
         }
-        let shared_id = self.rounds.sharing.as_ref().map(|_| backlog.shared_id(&name));
+        let shared_id = self.rounds.sharing.as_ref().map(|_| backlog.shared_id(name));
         let losses = counts.into_iter().filter(|(_, count)| *count > 0);
         losses
-            .map(|(subject, count)| Loss { shared_id, ..backlog.loss(&name, subject, count, now) })
+            .map(|(subject, count)| Loss { shared_id, ..backlog.loss(name, subject, count, now) })
             .collect()
     }
 

@@ -228,7 +228,8 @@ impl Provisioner {
         }
         let created_at = topic.uncopied.topic_created_at;
         let is_replaced = topic.bearers.began_elsewhere(created_at, feed.partition);
-        if topic.uncopied.exceeds(feed.partition, if is_replaced { 0 } else { seen }) {
+        let is_ahead = topic.uncopied.exceeds(feed.partition, if is_replaced { 0 } else { seen });
+        if is_ahead || (has_position && topic.uncopied.is_unconfirmed(feed.partition)) {
             // The log may have been purged. A lookup must show that before the log has grown again.
             if has_position {
                 topic.request_own_lookup(now.mono);

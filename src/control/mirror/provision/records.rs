@@ -333,16 +333,28 @@ impl ControlRecords {
     }
 
     /// Saves the head of a log as the append time of its start, if the copy will begin there. No
-    /// message before the start is newer, so that time also dates the start.
-    pub(super) fn save_head(&mut self, name: &TopicPlan, partition: u32, head: AppendTime) {
+    /// message before the start is newer, so that time also dates the start. A log that
+    /// `is_successor` has followed the one for which the start was fixed, and is copied from 0.
+    pub(super) fn save_head(
+        &mut self,
+        name: &TopicPlan,
+        partition: u32,
+        head: AppendTime,
+        is_successor: bool,
+    ) {
         let skips = self.skips_messages();
         let Some(start) = self.state.starts.get_mut(&pair(name)).filter(|_| !skips) else { return };
-        if start.offsets.get(&partition) == Some(&head.offset) {
-            self.is_outdated |=
-                start.append_times.insert(partition, head.micros) != Some(head.micros);
-        } else if start.offsets.get(&partition) > Some(&head.offset) {
-            self.is_outdated |= start.append_times.remove(&partition).is_some();
+        let Some(offset) = start.offsets.get_mut(&partition) else { return };
+        let known = start.append_times.get(&partition).copied();
+        if is_successor && known != Some(head.micros) {
+            self.is_outdated |= std::mem::take(offset) > 0;
         }
+        if *offset == head.offset {
+            start.append_times.insert(partition, head.micros);
+        } else if is_successor || *offset > head.offset {
+            start.append_times.remove(&partition);
+        }
+        self.is_outdated |= start.append_times.get(&partition).copied() != known;
     }
 
     /// Records the append time of that message, or `None` if it could not be read.
@@ -385,11 +397,15 @@ impl ControlRecords {
         self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
     }
 
-    /// Saves the backlog of a topic whose copy `is_held_up`, and keeps a saved one current.
+    /// Saves the backlog of a topic whose copy `is_held_up`, and keeps a saved one current. The
+    /// backlog of a log that has ended stays until its loss is reported.
     pub(super) fn save_backlogs(&mut self, topic: &ProvisionedTopic, is_held_up: bool) {
+        if topic.uncopied.unreported_endings > 0 {
+            return;
+        }
         let created_at = topic.uncopied.topic_created_at;
         let upstream = &topic.name.upstream;
-        if is_held_up || self.state.known_ends(upstream, created_at).is_some() {
+        if is_held_up || self.state.latest_known_ends(upstream).is_some() {
             self.is_outdated |=
                 self.state.set_known_ends(upstream, created_at, topic.uncopied.ends_to_save());
         }

@@ -1,9 +1,10 @@
 //! Holds the ledgers of the logs that no feed would report as lost: those in which no feed has a
 //! position, and those that have taken the name of a retired topic.
 //!
-//! A partition's ledger is dropped when its feed has a position. If the feed has seen fewer
-//! messages than that ledger, the log may have been purged just before the feed began. The ledger
-//! then stays until another lookup has shown whether that is so.
+//! A partition's ledger is dropped when its feed has a position. If the copy was held up, or the
+//! feed has seen fewer messages than that ledger, the log may have been purged just before the feed
+//! began. The ledger then stays until another lookup and a poll of the head have shown whether that
+//! is so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,8 +26,14 @@ pub(super) struct UncopiedLogs {
     pub topic_created_at: u64,
     /// The creation time of each topic and the id of each partition in which a log has ended.
     ended: BTreeSet<(u64, u32)>,
+    /// The partitions whose head is polled once more, because their feeds have a position.
+    awaits_head: BTreeSet<u32>,
     /// Whether a pause or the destination keeps the copy from beginning.
     pub is_held_up: bool,
+    /// Whether that has happened while a log had a backlog.
+    was_held_up: bool,
+    /// How many endings wait for their report.
+    pub unreported_endings: usize,
     /// How many purges have been seen.
     purges: u64,
 }
@@ -41,6 +48,9 @@ pub(super) struct EndedBacklog {
     pub counts: BTreeMap<u32, u64>,
     /// The end offsets of those logs that the topic had when it was first seen under this name.
     pub ends: BTreeMap<u32, u64>,
+    /// Whether the topic has stayed, and the copy of the ended logs was held up. A feed that has
+    /// begun meanwhile has then most likely begun in the next log.
+    pub was_held_up: bool,
     earlier_purges: u64,
 }
 
@@ -51,32 +61,39 @@ impl UncopiedLogs {
         name: &TopicPlan,
         fixed: &TopicStart,
     ) -> UncopiedLogs {
-        let topic_created_at = fixed.found.map_or(0, |(created_at, _)| created_at);
-        let has_heads = !records.skips_messages();
-        let ends =
-            records.state().known_ends(&name.upstream, topic_created_at).into_iter().flatten();
-        let ledgers = ends.map(|(&id, &end)| {
-            let start = fixed.offsets.get(&id).copied();
+        let found = fixed.found.map_or(0, |(created_at, _)| created_at);
+        let Some((topic_created_at, ends)) = records.state().latest_known_ends(&name.upstream)
+        else {
+            return UncopiedLogs { topic_created_at: found, ..UncopiedLogs::default() };
+        };
+        // The topic may have been replaced just before the restart, with its loss not yet reported.
+        let is_replaced = topic_created_at != found;
+        let has_heads = !records.skips_messages() && !is_replaced;
+        let ledgers = ends.iter().map(|(&id, &end)| {
+            let start = if is_replaced { Some(0) } else { fixed.offsets.get(&id).copied() };
             let time = fixed.append_times.get(&id).filter(|_| has_heads);
             let head = start.zip(time).map(|(offset, &micros)| AppendTime { offset, micros });
-            (id, Ledger::unread(id, topic_created_at, start, end).with_later_head(head))
+            let ledger = Ledger::unread(id, topic_created_at, start, end);
+            (id, ledger.with_later_head(head).with_newest_topic(found))
         });
-        UncopiedLogs { topic_created_at, ledgers: ledgers.collect(), ..UncopiedLogs::default() }
+        let ledgers = BTreeMap::from_iter(ledgers);
+        UncopiedLogs { topic_created_at, ledgers, was_held_up: true, ..UncopiedLogs::default() }
     }
 
     /// The end offsets of the logs that have a backlog.
     pub fn ends_to_save(&self) -> BTreeMap<u32, u64> {
-        let balances = self.ledgers.iter().map(|(id, ledger)| (*id, ledger.balance()));
-        balances.filter(|(_, it)| it.later_waiting > 0).map(|(id, it)| (id, it.later_end)).collect()
+        self.ledgers.iter().filter_map(|(id, ledger)| Some((*id, ledger.unread_end()?))).collect()
     }
 
     /// The next partition whose head must be polled. A copy that begins at once needs none.
     pub fn poll_head(&mut self) -> Option<u32> {
-        self.ledgers.iter_mut().find_map(|(id, ledger)| {
+        let due = self.ledgers.iter_mut().find_map(|(id, ledger)| {
             let Balance { later_end, later_waiting, .. } = ledger.balance();
-            let is_wanted = later_waiting > 0 && (self.is_held_up || ledger.later_head().is_some());
+            let is_wanted = later_waiting > 0 && (self.is_held_up || self.was_held_up);
             (is_wanted && ledger.poll_head(later_end)).then_some(*id)
-        })
+        });
+        self.was_held_up |= due.is_some();
+        due
     }
 
     pub fn is_empty(&self) -> bool {
@@ -97,9 +114,35 @@ impl UncopiedLogs {
         ledger.is_some_and(|ledger| ledger.balance().later_end > end || ledger.is_in_doubt())
     }
 
+    /// Whether the copy of this partition was held up, so that its log may have been replaced since
+    /// the latest look.
+    pub fn is_unconfirmed(&self, partition: u32) -> bool {
+        self.was_held_up && self.ledgers.contains_key(&partition)
+    }
+
+    /// After a lookup, leaves the logs of the `positioned` partitions to their feeds, unless they
+    /// are in doubt or their heads are yet to be compared.
+    pub fn hand_over_settled(&mut self, positioned: &BTreeSet<u32>) {
+        self.ledgers.retain(|id, ledger| {
+            if !positioned.contains(id) || ledger.is_in_doubt() {
+                return true;
+            }
+            ledger.restart_grace_periods();
+            self.was_held_up && self.awaits_head.insert(*id)
+        });
+    }
+
+    /// Records that the head of this partition has been compared.
+    pub fn handle_head(&mut self, partition: u32) {
+        if self.awaits_head.contains(&partition) {
+            self.hand_over(partition);
+        }
+    }
+
     /// Leaves the log of this partition to its feed.
     pub fn hand_over(&mut self, partition: u32) {
         self.ledgers.remove(&partition);
+        self.awaits_head.remove(&partition);
     }
 
     /// Takes the losses of all ledgers, and joins those of one ending.
@@ -114,6 +157,7 @@ impl UncopiedLogs {
                     first: loss,
                     counts: BTreeMap::new(),
                     ends: BTreeMap::new(),
+                    was_held_up: self.was_held_up && !loss.may_be_renamed(),
                     earlier_purges: self.purges,
                 });
                 *ending.counts.entry(partition).or_default() += loss.count();

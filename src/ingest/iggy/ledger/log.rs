@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::landmarks::Landmarks;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::ingest::iggy::holes::is_first_after_crash;
 use crate::ingest::iggy::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
-use crate::statefile::witness::AppendTime;
 use crate::time::Millis;
 
 /// The reason of a suspected loss.
@@ -23,16 +23,19 @@ pub(super) struct Log {
     /// The highest end that a reply has shown. A purge keeps the creation times, so an end from a
     /// lookup may already be that of the next log.
     pub seen: u64,
-    /// What `seen` was before a lookup last raised it.
+    /// The highest end that was probably this log's: it came with one of its messages, or a later
+    /// lookup has raised `seen` beyond it.
     pub earlier: u64,
     /// The highest end that was certainly this log's.
     pub proven: u64,
     pub ending: Option<LossCause>,
     pub is_closed: bool,
-    /// The first message at the latest poll of it, and the end for which that poll was made.
-    pub head: Option<AppendTime>,
+    pub landmarks: Option<Landmarks>,
+    /// The end for which the head was last polled, and when that poll will be repeated.
     #[serde(skip)]
     pub probed_end: u64,
+    #[serde(skip)]
+    pub probe_again_at: Option<Millis>,
     /// An end that no lookup has to reach yet.
     #[serde(skip)]
     pub shown: u64,
@@ -81,6 +84,15 @@ impl Log {
         Log { topic, owed_from, seen: end, earlier: end, ..Log::default() }
     }
 
+    /// An empty log in the same partition.
+    pub fn successor(&self) -> Log {
+        Log { partition: self.partition, ..Log::new(self.topic, 0, 0) }
+    }
+
+    pub fn is_in_partition_of(&self, other: &Log) -> bool {
+        !self.is_newer_than(other) && !other.is_newer_than(self)
+    }
+
     pub fn known(&self, partition: u32) -> KnownLog {
         KnownLog {
             topic_created_at: self.topic,
@@ -102,7 +114,7 @@ impl Log {
     }
 
     pub fn highest_end(&self) -> u64 {
-        self.seen.max(self.shown)
+        self.seen.max(self.shown).max(self.earlier)
     }
 
     /// The end of the log, or 0 if none of its messages is owed.
@@ -122,43 +134,22 @@ impl Log {
         }
         self.partition = Some(row.created_at);
         if row.end() > self.seen {
-            self.earlier = std::mem::replace(&mut self.seen, row.end());
+            self.earlier = self.earlier.max(std::mem::replace(&mut self.seen, row.end()));
         }
         // No poll can confirm the end of a log that has no message left.
         if row.messages_count == 0 {
-            self.earlier = self.seen;
+            self.earlier = self.earlier.max(self.seen);
         }
-    }
-
-    /// Takes the `first` message of a reply from a log that ends at `end`. If another log has taken
-    /// the place of this one, the count begins again, and the former log's loss is returned. A node
-    /// that `may_lag` can show an older head.
-    pub fn observe_head(
-        &mut self,
-        first: AppendTime,
-        end: u64,
-        may_lag: bool,
-        now: Millis,
-    ) -> Option<LogLoss> {
-        let differs = |head: AppendTime| first.micros > head.micros || (!may_lag && first != head);
-        let head = self.head.replace(first);
-        if !head.is_some_and(|head| first.offset <= head.offset && differs(head)) {
-            self.earlier = self.earlier.max(self.seen.min(end));
-            return None;
-        }
-        // The latest lookup has already shown the next log, unless that one is shorter.
-        let (lost_end, seen) =
-            if end < self.seen { (self.seen, 0) } else { (self.earlier, self.seen) };
-        let loss = self.loss(LossCause::Rewritten, self.owed_from..lost_end, now);
-        let Log { topic, partition, head, .. } = *self;
-        *self = Log { partition, head, ..Log::new(topic, 0, seen) };
-        loss
     }
 
     /// Takes an end that is certainly this log's.
     pub fn continue_to(&mut self, end: u64) {
         self.seen = self.seen.max(end);
         self.earlier = self.earlier.max(end);
+        // A higher end came from a node with another log, unless a known message is missing now.
+        if self.landmarks.is_none_or(|known| known.last.offset < end) {
+            self.earlier = self.earlier.min(self.seen);
+        }
         self.proven = end;
         self.ending = None;
         self.is_closed = false;
@@ -167,6 +158,7 @@ impl Log {
     /// Forgets that the log has gone beyond `end`.
     pub fn limit_to(&mut self, end: u64) {
         self.seen = self.seen.min(end);
+        self.shown = self.shown.min(end);
         self.earlier = self.earlier.min(end);
         self.proven = self.proven.min(end);
     }

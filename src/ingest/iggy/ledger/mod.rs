@@ -7,13 +7,13 @@
 //!
 //! It needs no knowledge of why messages are gone: whatever was seen, and is neither copied nor
 //! still upstream, becomes a [`LogLoss`]. The *read log* is the one in which a reader has its
-//! position. Only its owner closes it, because a policy may follow. *Later logs* are known only
-//! from lookups, are owed from offset 0, and end as soon as the judge finds that likely.
+//! position. Only its owner closes it, because a policy may follow. *Later logs* have no
+//! reader, are owed from offset 0, and end as soon as a newer message or the judge shows that.
 //!
-//! A position moves forward only with a permission from [`moves`], and [`heads`] identifies the
-//! logs that nobody reads. Every layout in this module is a stored format.
+//! A position moves forward only with a permission from [`moves`], and [`landmarks`] tells the logs
+//! apart. Every layout in this module is a stored format.
 
-mod heads;
+mod landmarks;
 mod log;
 mod moves;
 #[cfg(test)]
@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::landmarks::HEAD_INTERVAL;
 use self::log::Log;
 pub(crate) use self::log::{LogLoss, LossCause, POSSIBLE_GAP};
 pub(crate) use self::moves::{Accepted, Move, Passing, ShownMessages};
@@ -31,6 +32,7 @@ use super::log_identity::{Ending, Observation, Observer, ShownLog, Verdict};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::balanced_acks::SavedLog;
+use crate::statefile::witness::AppendTime;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The most later logs, waiting losses and outages that a ledger keeps apart (I5).
@@ -48,7 +50,11 @@ pub(crate) struct Ledger {
     read: Option<Log>,
     /// The last one is the present log. Those before it seem to have ended, but the node may lag.
     later: Vec<Log>,
+    /// A log that polls have shown since the latest lookup, and that may not be the read one.
+    polled: Option<Log>,
     losses: Vec<LogLoss>,
+    /// The append time of the newest known message of the logs that the ledger has left.
+    ended_until: u64,
     /// The creation time of the newest topic that has had the name.
     newest_topic: u64,
     /// The ends of the read log at the times when upstream went out of sight. The messages below
@@ -63,9 +69,9 @@ pub(crate) struct Ledger {
     cut_at: u64,
     #[serde(skip)]
     position: u64,
-    /// The offset after the latest messages that were accepted.
+    /// The last message that was accepted.
     #[serde(skip)]
-    accepted_end: u64,
+    accepted: Option<AppendTime>,
     #[serde(skip)]
     saving: Saving,
 }
@@ -93,8 +99,11 @@ struct Saving {
     /// probably have copied those messages by the time of a crash.
     end: Option<u64>,
     /// What the latest save was requested for.
-    requested: Option<(Balance, usize)>,
+    requested: Option<(Balance, usize, Identities)>,
 }
+
+/// The first landmark of the read log and of the present one.
+pub(crate) type Identities = [Option<AppendTime>; 2];
 
 impl Balance {
     /// Whether upstream has certainly gone on with another log in the same topic.
@@ -125,6 +134,11 @@ impl Ledger {
         Ledger { later, newest_topic: topic_created_at, ..Ledger::new(partition) }
     }
 
+    /// Records that the topic with this creation time has had the name too.
+    pub fn with_newest_topic(self, created_at: u64) -> Ledger {
+        Ledger { newest_topic: self.newest_topic.max(created_at), ..self }
+    }
+
     /// The ledger that was saved with `entry`. Releases up to 0.8.0 saved only a backlog's end.
     pub fn of_entry(entry: &FeedState, saved: &SavedLog) -> Ledger {
         Ledger::decode(&saved.ledger).unwrap_or_else(|| {
@@ -147,7 +161,8 @@ impl Ledger {
     /// The bytes to save. Whoever reads them has not seen upstream since `now`.
     pub fn encode(&self, now: UnixMicros) -> Vec<u8> {
         let mut saved = self.clone();
-        if let Some((log, end)) = saved.read.as_mut().zip(self.saving.end) {
+        let open = saved.read.as_mut().filter(|log| !log.is_closed);
+        if let Some((log, end)) = open.zip(self.saving.end) {
             log.limit_to(end.max(self.position));
         }
         saved.handle_outage(now);
@@ -163,14 +178,21 @@ impl Ledger {
     /// Returns whether the ledger has changed enough to be saved although no position has moved.
     pub fn poll_save(&mut self, now: Millis, is_stopping: bool) -> bool {
         let balance = self.balance();
+        let identities = self.identities();
         let Saving { awaited, end, requested } = &mut self.saving;
         awaited.take_if(|(awaited, _)| balance.end.min(*awaited) <= self.position);
         let is_behind = balance.end > self.position
             && now.since(awaited.get_or_insert((balance.end, now)).1) >= MAX_CATCH_UP_TIME;
         end.take_if(|_| is_behind || is_stopping);
         let end = Some(*end.get_or_insert(balance.end)).filter(|end| *end > self.position);
-        let state = (Balance { end: end.unwrap_or(0), ..balance }, self.losses.len());
+        let state = (Balance { end: end.unwrap_or(0), ..balance }, self.losses.len(), identities);
         requested.replace(state).is_some_and(|before| before != state)
+    }
+
+    /// Changes whenever a poll has identified a log, which is worth a save.
+    pub fn identities(&self) -> Identities {
+        let logs = [self.read.as_ref(), self.later.last().or(self.polled.as_ref())];
+        logs.map(|log| Some(log?.landmarks?.first))
     }
 
     pub fn balance(&self) -> Balance {
@@ -207,13 +229,21 @@ impl Ledger {
 
     /// Whether the ledger holds anything that a reader's `position` does not imply.
     pub fn knows_more_than(&self, position: u64) -> bool {
-        let is_open = |log: &Log| log.seen > position || log.ending.is_some();
-        self.read.as_ref().is_some_and(is_open) || self.has_later_log() || self.has_losses()
+        let is_open = |log: &Log| log.highest_end() > position || log.ending.is_some();
+        let has_other_log = self.has_later_log() || self.awaits_lookup();
+        self.read.as_ref().is_some_and(is_open) || has_other_log || self.has_losses()
     }
 
     /// Whether some log is open in which no reader has a position.
     pub fn has_later_log(&self) -> bool {
         !self.later.is_empty()
+    }
+
+    /// The highest end of the later logs that owe messages. A topic that is older than an earlier
+    /// one does not count, because it may live on at another cluster.
+    pub fn unread_end(&self) -> Option<u64> {
+        let own = self.later.iter().filter(|log| log.topic >= self.newest_topic);
+        own.filter(|log| log.highest_end() > log.owed_from).map(Log::highest_end).max()
     }
 
     /// Whether a later log seems to have ended, which the judge does not believe yet.
@@ -256,8 +286,8 @@ impl Ledger {
         let Some(log) = self.read.as_mut().filter(|log| log.ending.is_none()) else { return };
         // No later poll may be able to confirm the end that the last lookup has shown. If the log
         // ends meanwhile, that backlog must still be a suspected loss.
-        if self.outage.is_none() {
-            log.earlier = log.seen;
+        if self.outage.is_none_or(|(_, answered_at)| answered_at.is_some()) {
+            log.earlier = log.earlier.max(log.seen);
         }
         let seen = log.seen;
         self.outage = Some((self.outage.map_or(since.0, |(earlier, _)| earlier), None));
@@ -291,17 +321,26 @@ impl Ledger {
         let topic_created_at = info.map(|info| info.created_at);
         // The topic was only away.
         self.losses.retain(|it| !it.may_be_renamed() || Some(it.topic) != topic_created_at);
-        let mut is_found = self.judge_read_log(info, by, now.mono);
-        for mut log in std::mem::take(&mut self.later) {
+        let is_first = self.later.is_empty();
+        self.file_polled_log(topic_created_at.zip(row.map(|row| row.created_at)));
+        let mut is_found = self.judge_read_log(info, is_first, by, now.mono);
+        let mut logs = std::mem::take(&mut self.later).into_iter().peekable();
+        while let Some(mut log) = logs.next() {
             if is_found && Some(log.topic) == topic_created_at {
                 // What seemed to follow the present log was a lagging view of it.
                 continue;
             }
             let verdict = log.judge_lookup(self.partition, info, by, now.mono);
+            let is_trimmed =
+                |row: &PartitionInfo| log.landmarks.is_some_and(|it| it.last.offset < row.start());
             let ending = match verdict {
                 // A server that is starting may lack a whole topic.
                 Verdict::Doubted(doubt) if doubt.ending == Ending::Deleted => None,
                 Verdict::Doubted(doubt) if self.later.len() == MAX_ITEMS => Some(doubt.ending),
+                // The log was shorter meanwhile, and no message is left to identify it.
+                Verdict::Continue if logs.peek().is_some() && row.is_some_and(is_trimmed) => {
+                    Some(Ending::EndFell)
+                }
                 _ => verdict.likely_ending(),
             };
             if let Some(ending) = ending {
@@ -311,6 +350,11 @@ impl Ledger {
             is_found |= verdict == Verdict::Continue || topic_created_at < Some(log.topic);
             if let (Some(row), Verdict::Continue) = (row, verdict) {
                 log.enter(row);
+                log.seen = log.seen.max(log.earlier);
+            }
+            if now.mono >= *log.probe_again_at.get_or_insert(now.mono + HEAD_INTERVAL) {
+                log.probe_again_at = None;
+                log.probed_end = 0;
             }
             self.later.push(log);
         }
@@ -330,14 +374,22 @@ impl Ledger {
         by.may_lag && self.read.iter().chain(&self.later).any(is_newer)
     }
 
-    /// Returns whether the lookup describes the read log.
-    fn judge_read_log(&mut self, info: Option<&TopicInfo>, by: &Observer<'_>, now: Millis) -> bool {
+    /// Returns whether the lookup describes the read log. It `is_first` if no earlier one has shown
+    /// a later log.
+    fn judge_read_log(
+        &mut self,
+        info: Option<&TopicInfo>,
+        is_first: bool,
+        by: &Observer<'_>,
+        now: Millis,
+    ) -> bool {
         use LossCause::{AddedAgain, Removed, Rewritten, Shortened};
         let row = info.and_then(|info| info.partition(self.partition));
         let verdict = self.judge_end(&Observation::Lookup(info), row.map(|it| it.end()), by, now);
+        let is_succeeded = self.is_succeeded();
         let Some(log) = &mut self.read else { return false };
         let is_same_topic = info.is_some_and(|info| info.created_at == log.topic);
-        let is_first_lookup = self.later.is_empty() && !log.is_closed;
+        let is_first_lookup = is_first && !log.is_closed;
         let ending = match (log.ending, verdict.ending().map(LossCause::from)) {
             (_, Some(AddedAgain)) => Some(AddedAgain),
             // A poll cannot tell a recreation from a purge.
@@ -350,12 +402,24 @@ impl Ledger {
         if std::mem::replace(&mut log.ending, ending).is_none() && ending.is_some() {
             log.proven = log.seen;
         }
-        let Some(row) = row.filter(|_| ending.is_none()) else { return false };
+        if is_succeeded && matches!(ending, None | Some(Shortened)) && !by.may_show_ended_log() {
+            log.ending = Some(Rewritten);
+        }
+        // Only its start identifies a log of which no message was seen.
+        let has_older_messages = |row: &PartitionInfo| {
+            log.landmarks.is_none() && row.messages_count > 0 && row.start() < log.owed_from
+        };
+        let is_same = |row: &&PartitionInfo| !is_succeeded && !has_older_messages(row);
+        let Some(row) = row.filter(is_same).filter(|_| ending.is_none()) else { return false };
         // A log that has kept its length was not touched during the outage.
         self.outage.take_if(|_| row.end() == log.seen);
         log.is_closed = false;
         if by.may_show_ended_log() {
             log.partition = Some(row.created_at);
+            // No poll can confirm the end of a log that has no message left.
+            if row.messages_count == 0 {
+                log.earlier = log.earlier.max(row.end());
+            }
             return true;
         }
         let Log { seen: before, earlier, .. } = *log;
@@ -400,7 +464,10 @@ impl Ledger {
 
     /// Takes the `end` in the reply to a poll that was tied to the read log.
     pub fn observe_poll(&mut self, end: u64, by: &Observer<'_>, now: Millis) {
-        // Nothing ties the first messages of a log to it.
+        // Nothing ties the first messages of a log to it, so they may be those of the next one.
+        if self.position == 0 && self.is_succeeded() {
+            self.enter_next_log(now);
+        }
         if self.position == 0 && by.may_show_ended_log() {
             return;
         }
@@ -418,14 +485,17 @@ impl Ledger {
             log.judge.clear();
         }
         log.continue_to(end);
-        self.later.clear();
         self.outage = None;
-    }
-
-    /// Records that a poll after the latest lookup has found the first message of a backlog that
-    /// has no witness. A later purge is then known to take what that lookup has shown.
-    pub fn observe_first_message(&mut self) {
-        self.read.iter_mut().for_each(|log| log.earlier = log.seen);
+        if let Some(polled) = self.polled.take() {
+            log.absorb(&polled);
+            log.continue_to(end);
+        }
+        self.accepted.into_iter().for_each(|it| log.add_landmark(it));
+        // A log that only lookups have shown was a lagging view of the read one.
+        self.later.retain(|later| later.succeeds(log));
+        for later in std::mem::take(&mut self.later) {
+            self.close_later_log(&later, LossCause::Rewritten, now);
+        }
     }
 
     /// Takes the `end` in a reply that has contradicted the read log.
@@ -474,26 +544,37 @@ impl Ledger {
         let mut ends = self.ends_before_outages.iter().copied();
         let before_hole = ends.find(|it| *it >= first && may_span_hole(*it..end));
         let loss = log.loss(cause, first..end, now)?;
-        let certain_end = log.proven.min(before_hole.unwrap_or(end)).max(first);
+        // The log may live on at the cluster to which the address led before.
+        let proven = if cause == LossCause::Displaced { 0 } else { log.proven };
+        let certain_end = proven.min(before_hole.unwrap_or(end)).max(first);
         Some(LogLoss { certain_end, ..loss })
     }
 
     /// Closes all later logs, because no topic has the name any more.
     pub fn close_later_logs(&mut self, now: Millis) {
+        self.file_polled_log(None);
         for log in std::mem::take(&mut self.later) {
             self.close_later_log(&log, LossCause::Deleted, now);
         }
     }
 
     fn close_later_log(&mut self, log: &Log, cause: LossCause, now: Millis) {
+        self.ended_until = self.ended_until.max(log.newest_time());
         let Some(mut loss) = log.loss(cause, log.owed_from..log.highest_end(), now) else { return };
         // A purge may have left the messages that the read log had, and an older topic may live
         // on at another cluster.
         let is_successor = self.read.as_ref().is_none_or(|read| log.topic > read.topic);
         let may_return = cause == LossCause::Displaced
             || (cause == LossCause::Replaced && log.topic < self.newest_topic);
-        if is_successor && !may_return && !cause.is_purge() && !may_span_hole(loss.offsets()) {
-            loss.certain_end = loss.end;
+        // The second of two logs in one partition may have been a lagging view of the first.
+        let is_second = self
+            .losses
+            .iter()
+            .any(|it| (it.topic, it.partition, it.cause) == (log.topic, log.partition, cause));
+        let is_certain = is_successor && !may_return && !is_second && !cause.is_purge();
+        if is_certain && !may_span_hole(loss.offsets()) {
+            // A poll names no topic, so its end may be that of the next one.
+            loss.certain_end = log.seen.max(log.shown).max(loss.first);
         }
         self.losses.push(loss);
     }
@@ -502,8 +583,16 @@ impl Ledger {
     pub fn end_reading(&mut self, now: Millis) {
         let loss = self.balance().ending.and_then(|cause| self.close(cause, 0, now));
         self.losses.extend(loss);
-        let Ledger { partition, later, losses, newest_topic, .. } = std::mem::take(self);
-        *self = Ledger { later, losses, newest_topic, ..Ledger::new(partition) };
+        self.leave_read_log();
+    }
+
+    /// Forgets all that describes the read log and the position in it.
+    fn leave_read_log(&mut self) {
+        let Ledger { partition, read, later, polled, losses, ended_until, newest_topic, .. } =
+            std::mem::take(self);
+        let ended_until = ended_until.max(read.map_or(0, |log| log.newest_time()));
+        *self =
+            Ledger { later, polled, losses, ended_until, newest_topic, ..Ledger::new(partition) };
     }
 
     /// Makes the present log the read one, so that all before it have ended. `row` is its latest
@@ -528,6 +617,7 @@ impl Ledger {
         start: u64,
         now: Millis,
     ) -> Option<LogLoss> {
+        self.file_polled_log(row.map(|row| (topic_created_at, row.created_at)));
         let present = self.later.pop_if(|log| log.topic == topic_created_at);
         for log in std::mem::take(&mut self.later) {
             self.close_later_log(&log, LossCause::Shortened, now);
@@ -540,12 +630,10 @@ impl Ledger {
             let is_new = log.is_newer_than(former) && !may_span_hole(head.offsets());
             LogLoss { certain_end: if is_new { head.end } else { head.first }, ..head }
         });
-        *self = Ledger {
-            read: Some(Log { owed_from: log.owed_from.max(start), earlier: log.seen, ..log }),
-            losses: std::mem::take(&mut self.losses),
-            newest_topic: self.newest_topic.max(topic_created_at),
-            ..Ledger::new(self.partition)
-        };
+        self.leave_read_log();
+        let earlier = log.highest_end();
+        self.read = Some(Log { owed_from: log.owed_from.max(start), earlier, ..log });
+        self.newest_topic = self.newest_topic.max(topic_created_at);
         head.filter(|_| !is_first_after_crash(start))
     }
 

@@ -4,7 +4,7 @@
 
 use std::ops::{Deref, DerefMut, Range};
 
-use super::{Ledger, Log, LogLoss, LossCause};
+use super::{Ledger, LogLoss, LossCause};
 use crate::statefile::witness::AppendTime;
 use crate::time::Millis;
 
@@ -34,12 +34,12 @@ pub(crate) enum Passing {
     Expired,
 }
 
-/// What a reply has shown together with its new messages.
+/// The new messages of a reply, and the end of their log.
 #[derive(Clone, Debug)]
 pub(crate) struct ShownMessages {
     pub offsets: Range<u64>,
-    /// The append time of the reply's first record, unless the reply was read behind another.
-    pub appended_at: Option<u64>,
+    /// The append time of the last one.
+    pub appended_at: u64,
     pub log_end: u64,
 }
 
@@ -79,18 +79,22 @@ impl Ledger {
     /// those become a suspected loss, whatever has made the reader skip them.
     pub fn accept<T>(&mut self, messages: T, shown: ShownMessages, now: Millis) -> Accepted<T> {
         let ShownMessages { offsets, appended_at, log_end } = shown;
-        if let Some(log) = &mut self.read {
-            // Later messages are tied to the reader's anchor. The first ones may be read again.
-            let is_first = log.head.map_or(self.position == 0, |head| offsets.start <= head.offset);
-            if let Some(micros) = appended_at.filter(|_| is_first) {
-                let first = AppendTime { offset: offsets.start, micros };
-                self.losses.extend(log.observe_head(first, log_end, true, now));
-            }
-            let counted = self.accepted_end.max(self.position).max(log.owed_from);
+        let last = AppendTime { offset: offsets.end.saturating_sub(1), micros: appended_at };
+        if self.later.is_empty() {
+            self.observe_message(last, log_end, now);
+        } else if self.position == 0 {
+            self.observe_later_message(last, log_end, now);
+        }
+        if let Some(log) = &self.read {
+            let counted = self.accepted_end().max(self.position).max(log.owed_from);
             self.losses.extend(log.loss(LossCause::Cut, counted..offsets.start, now));
         }
-        self.accepted_end = offsets.end;
+        self.accepted = Some(last);
         Accepted(messages)
+    }
+
+    fn accepted_end(&self) -> u64 {
+        self.accepted.map_or(0, |last| last.offset.saturating_add(1))
     }
 
     /// Counts the offsets from the position up to `to`, and allows the position to pass them.
@@ -118,8 +122,9 @@ impl Ledger {
     /// Records that retention has removed the messages below `start`. Returns how many of those
     /// from the position on were still owed.
     pub fn observe_start(&mut self, start: u64, now: Millis) -> u64 {
-        if (1..=start).contains(&self.position) {
-            self.replace_purged_log(now);
+        let is_short = self.balance().ending.is_some_and(LossCause::is_purge) && self.position > 0;
+        if self.position <= start && (is_short || self.is_succeeded()) {
+            self.enter_next_log(now);
         }
         let Some(log) = &mut self.read else { return 0 };
         let count = start.saturating_sub(log.owed_from.max(self.position));
@@ -127,17 +132,20 @@ impl Ledger {
         count
     }
 
-    /// Settles the doubt about a purge once retention has removed all that could refute it. The
-    /// reader continues in the next log, whose messages below the position it will never read.
-    fn replace_purged_log(&mut self, now: Millis) {
-        let is_purged = |log: &&Log| log.ending.is_some_and(LossCause::is_purge);
-        let Some(topic) = self.read.as_ref().filter(is_purged).map(|log| log.topic) else { return };
-        let Ledger { position, accepted_end, .. } = *self;
-        let backlog = self.close(LossCause::Shortened, 0, now);
+    /// Counts a purge that the reader cannot notice, because the next log has no message below the
+    /// position. The reader continues there.
+    pub(super) fn enter_next_log(&mut self, now: Millis) {
+        let Some(topic) = self.read.as_ref().map(|log| log.topic) else { return };
+        let Ledger { position, accepted, .. } = *self;
+        // The gap record of a closed log is withdrawn, because the reader needs its offsets again.
+        let closed = self.read.as_ref().filter(|log| log.is_closed);
+        let recorded =
+            closed.and_then(|log| log.loss(LossCause::Shortened, position..log.proven, now));
+        let backlog = self.close(LossCause::Shortened, 0, now).or(recorded);
         let head = self.begin_present_log(topic, None, position, now);
         let suspected = |loss: LogLoss| LogLoss { certain_end: loss.first, ..loss };
         self.losses.extend(backlog.into_iter().chain(head).map(suspected));
         self.position = position;
-        self.accepted_end = accepted_end;
+        self.accepted = accepted;
     }
 }

@@ -275,17 +275,13 @@ fn a_backlog_that_was_saved_without_a_ledger_is_lost_with_its_log() {
 fn offsets_that_a_reader_skips_without_a_permission_are_a_loss() {
     let mut ledger = Ledger::reading(0, CREATED_AT, 100);
     let mut accept = |offsets| {
-        ledger.accept((), ShownMessages { offsets, appended_at: None, log_end: 100 }, Millis(0));
+        ledger.accept((), ShownMessages { offsets, appended_at: 1, log_end: 100 }, Millis(0));
         Vec::from_iter(ledger.take_losses(|_| true).iter().map(|it| (it.first, it.end)))
     };
     assert_eq!([accept(0..10), accept(10..20), accept(25..30)], [vec![], vec![], vec![(20, 25)]]);
     ledger.record_position(30);
     assert_eq!(ledger.pass(50, Passing::Expired, Millis(0)).lost(), 20);
-    ledger.accept(
-        (),
-        ShownMessages { offsets: 50..60, appended_at: None, log_end: 100 },
-        Millis(0),
-    );
+    ledger.accept((), ShownMessages { offsets: 50..60, appended_at: 1, log_end: 100 }, Millis(0));
     assert!(!ledger.has_losses());
 }
 

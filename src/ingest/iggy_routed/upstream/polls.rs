@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use super::{AnswerEffect, PolledPage, UpstreamSession};
 use crate::iggy_wire::{Polled, Record, Verify};
-use crate::ingest::iggy::fingerprint::is_from_deleted_topic;
+use crate::ingest::iggy::fingerprint::{end_of_log_shown, is_from_deleted_topic};
 use crate::ingest::iggy::ledger::{Accepted, LossCause, POSSIBLE_GAP, Passing, ShownMessages};
 use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::ingest::iggy_routed::advice::{describe_hole, problem_in, report};
 use crate::ingest::iggy_routed::ledgers::report_losses;
 use crate::ingest::iggy_routed::partition::{PollOutcome, PollReply};
 use crate::ingest::iggy_routed::policy::{apply_on_history_changed, apply_on_offset_expired};
-use crate::ingest::iggy_routed::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
+use crate::ingest::iggy_routed::position::{
+    Basis, MirrorPosition, PartitionCursor, TopicPosition, first_message,
+};
 use crate::ingest::iggy_routed::schedule::ShownEnd;
 use crate::ingest::iggy_routed::topic::UpstreamTopic;
 use crate::ingest::io::{Action, SourceCtx};
@@ -56,9 +58,7 @@ impl UpstreamSession {
         let cursor = position.cursor(place, id);
         let has_first_messages = cursor.next == 0 && polled.count > 0;
         self.nodes.handle_reply(connection);
-        if self.waits_for_removal(cx, (topic, id), cursor, polled)
-            || self.waits_for_majority(cx, (topic, id), has_first_messages)
-        {
+        if self.waits_for_removal(cx, (topic, id), cursor, polled) {
             return Ok(AnswerEffect::None);
         }
         let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
@@ -73,6 +73,10 @@ impl UpstreamSession {
                 return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
             }
         };
+        self.count_reply(cx, position, (topic, id), polled, &records);
+        if self.waits_for_majority(cx, (topic, id), has_first_messages) {
+            return Ok(AnswerEffect::None);
+        }
         let partition = self.partition(topic, id);
         let reply = PollReply { polled, records, connection, asked_at };
         let outcome = partition.handle_reply(cursor, reply, has_retention);
@@ -112,6 +116,23 @@ impl UpstreamSession {
         Ok(effect)
     }
 
+    /// Shows the partition's ledger a reply, whether or not the reader will use its `records`.
+    pub(super) fn count_reply(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &MirrorPosition,
+        (topic, id): (usize, u32),
+        polled: &Polled,
+        records: &[Record],
+    ) {
+        let saved = &position.topics[self.place(topic)];
+        let next = saved.cursor(id).next;
+        let shown =
+            ShownLog::new(next, first_message(records), end_of_log_shown(polled, records, next));
+        let by = self.nodes.observer(&self.plan, topic);
+        self.topics[topic].ledgers.observe_reply(cx, (by.topic, saved), id, shown, &by);
+    }
+
     /// Shows the partition's ledger the new `records` of a log that has this `end`.
     fn accept(
         &mut self,
@@ -126,7 +147,7 @@ impl UpstreamSession {
         let first = records.first().map_or(0, Record::first_offset);
         let shown = ShownMessages {
             offsets: first..records.last().map_or(0, Record::next_offset),
-            appended_at: records.first().map(|record| record.appended_at().0),
+            appended_at: records.last().map_or(0, |record| record.appended_at().0),
             log_end: end,
         };
         let accepted = ledger.accept(VecDeque::from(records), shown, cx.now.mono);
@@ -193,10 +214,7 @@ impl UpstreamSession {
             Vanished(end) => self.handle_vanished(cx, (topic, id), cursor.next..end),
             PollOutcome::CaughtUp => ledgers.get(saved, id).observe_poll(end, &by, now),
             PollOutcome::Records(_) | PollOutcome::Again | PollOutcome::OverlapAlone => {}
-            PollOutcome::NeedsLookup => {
-                ledgers.get(saved, id).observe_first_message();
-                self.look_up_now(now, topic);
-            }
+            PollOutcome::NeedsLookup => self.look_up_now(now, topic),
             PollOutcome::Anchored(cursor) => {
                 saved.set_witness(id, cursor);
                 return Ok(true);

@@ -153,6 +153,11 @@ impl GapDetector {
             {
                 return JumpFinding::LacksLastMessage(without_expiry(0));
             }
+            OffsetJumpQuery::Earliest
+                if upstream.history().begins_at(cursor) && first.is_some_and(|it| it < cursor) =>
+            {
+                return JumpFinding::LacksLastMessage(shown_log(0, cursor, polled, &records));
+            }
             OffsetJumpQuery::Earliest => {
                 if first == Some(checkpoint.position()) {
                     let ledger = upstream.history_mut().ledger_at(checkpoint);
@@ -253,8 +258,9 @@ impl GapDetector {
             return Continue(());
         }
         self.unconfirmed_gap_cursor = None;
-        if cursor == 0 && is_first_after_crash(earliest) {
-            if upstream.history().topic().retention_may_have_removed() {
+        let has_retention = upstream.history().topic().retention_may_have_removed();
+        if (cursor == 0 || !has_retention) && is_first_after_crash(earliest) {
+            if has_retention {
                 checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"

@@ -202,7 +202,7 @@ impl FeedPoller {
             && let Some(run) =
                 self.read_ahead.take_next_run(parts.upstream.reader_mut(), &mut parts.buffers, ctx)
         {
-            let run = parts.upstream.accept(&parts.checkpoint, ctx, run, None);
+            let run = parts.upstream.accept(&parts.checkpoint, ctx, run);
             parts.queue_for_sending(ctx.now.mono, run);
             if parts.handle_primary_reply(parts.upstream.conn()) {
                 parts.set_status(ctx, reason::RUNNING, "");
@@ -282,7 +282,7 @@ impl FeedPoller {
             return;
         }
         match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
-            Some(run) => self.queue_run(parts, ctx, (run, None), bytes),
+            Some(run) => self.queue_run(parts, ctx, run, bytes),
             None => ctx.budget.arrived(reservation, 0, 0),
         }
     }
@@ -292,14 +292,14 @@ impl FeedPoller {
         &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
-        (run, appended_at): (Run, Option<u64>),
+        run: Run,
         bytes: u64,
     ) {
         let held = (bytes + run.index_memory_bytes())
             .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
         ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
         self.unreadable_record.handle_read(run.next_offset());
-        let run = parts.upstream.accept(&parts.checkpoint, ctx, run, appended_at);
+        let run = parts.upstream.accept(&parts.checkpoint, ctx, run);
         parts.queue_for_sending(ctx.now.mono, run);
         self.report_running(parts, ctx);
     }
@@ -600,23 +600,11 @@ impl FeedPoller {
         ctx: &mut Ctx<'_>,
         polled: Polled,
     ) -> Flow {
-        let now = ctx.now.mono;
         let bytes = polled.body_len();
-        let (asked, answered) = (parts.config.partition, polled.partition);
-        let appended_at = polled.first_appended_at();
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
         let below_start = message_below_start(&parts.upstream, &polled);
-        let outcome = if answered == asked && below_start.is_some() {
-            parts.upstream.reader_mut().unanswered();
-            Outcome::OtherHistory(String::new())
-        } else if answered == asked {
-            parts.upstream.reader_mut().handle_reply(now, polled, ctx.reply_verification.take())
-        } else {
-            Outcome::Wrong(format!(
-                "polled partition {asked}, but the reply is for partition {answered}"
-            ))
-        };
+        let outcome = show_reply_to_reader(parts, ctx, polled, below_start.is_some());
         let has_records = matches!(outcome, Outcome::Records(_));
         if !has_records {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
@@ -634,7 +622,7 @@ impl FeedPoller {
         match outcome {
             Outcome::Records(run) => {
                 self.later_tie.handle_records();
-                self.queue_run(parts, ctx, (*run, appended_at), bytes);
+                self.queue_run(parts, ctx, *run, bytes);
             }
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.
@@ -761,6 +749,32 @@ impl FeedPoller {
             handle_refusal(parts, ctx, purpose, code);
         }
         Continue(())
+    }
+}
+
+/// Returns what the reply to a poll means. A reply that `is_below_start` belongs to another log.
+fn show_reply_to_reader(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    polled: Polled,
+    is_below_start: bool,
+) -> Outcome {
+    let asked = parts.config.partition;
+    let answered = polled.partition;
+    if answered == asked && parts.upstream.reader().last_read().is_none() {
+        // No anchor ties this reply to the log.
+        parts.upstream.history_mut().count_reply(ctx.conns, &polled, ctx.now.mono);
+    }
+    let reader = parts.upstream.reader_mut();
+    if answered != asked {
+        Outcome::Wrong(format!(
+            "polled partition {asked}, but the reply is for partition {answered}"
+        ))
+    } else if is_below_start {
+        reader.unanswered();
+        Outcome::OtherHistory(String::new())
+    } else {
+        reader.handle_reply(ctx.now.mono, polled, ctx.reply_verification.take())
     }
 }
 

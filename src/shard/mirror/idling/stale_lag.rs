@@ -222,19 +222,23 @@ impl StaleLagLookups {
     /// Takes the reply to the poll of a feed's witness or of a head.
     pub fn handle_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
         let Some(poll) = self.polls.remove(&id) else { return };
-        let is_head = poll == IdlePoll::Head;
         let feed = cx.feeds.mirror_mut(id).map(|feed| feed.as_idle_feed_view());
         let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
         let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
         let history = parts.upstream.history_mut();
         let before = history.balance().ending;
-        match is_head {
-            true => history.handle_head(cx.conns, shown, cx.now),
-            false => history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now),
+        match poll {
+            IdlePoll::Head => history.count_reply(cx.conns, polled, cx.now),
+            IdlePoll::Anchor => {
+                history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now)
+            }
         }
         // Only a lookup shows which log has followed one that has ended.
-        if history.balance().ending != before || (is_head && history.ledger().has_losses()) {
+        if history.balance().ending != before
+            || history.ledger().has_losses()
+            || history.ledger().awaits_lookup()
+        {
             self.queue_lookup(id, &parts.config.topic.upstream);
         } else {
             self.queue_head_poll(parts);

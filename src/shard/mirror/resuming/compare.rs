@@ -229,7 +229,7 @@ impl LogTailComparison {
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         purpose: RequestPurpose,
         polled: &Polled,
     ) -> Flow<ComparisonOutcome> {
@@ -306,10 +306,11 @@ impl LogTailComparison {
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         polled: &Polled,
         records: &[Record],
     ) -> Flow<ComparisonOutcome> {
+        history.count_reply(ctx.conns, polled, ctx.now.mono);
         let first = records.first().map(Record::first_offset);
         // A reply may begin after the requested offset because of retention, but never before it.
         let asked = self.destination_tail.first().and_then(|(at, _)| self.map.upstream(*at));
@@ -369,6 +370,14 @@ impl LogTailComparison {
                 // Upstream has older messages, so retention has not removed these.
                 return Continue(self.handle_missing_offset(checkpoint, history, asked));
             }
+        }
+        // Another node may still have the messages that this one lacks.
+        let known = history.known_log(checkpoint);
+        let start = first.filter(|first| Some(*first) > asked && asked.is_some());
+        if let Some((reason, detail)) =
+            start.and_then(|it| history.node().doubt_start(ctx, &known, it))
+        {
+            return report_and_recheck(reason, detail);
         }
         Continue(self.compare_with_saved(checkpoint, &history.node().topic))
     }

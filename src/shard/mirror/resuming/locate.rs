@@ -113,6 +113,7 @@ impl StartOffsetSearch {
         polled: &Polled,
     ) -> Flow<StartOffsetSearchStep> {
         history.reject_reply_of_deleted_topic(ctx, polled)?;
+        history.count_reply(ctx.conns, polled, ctx.now.mono);
         if let Some(offset) = self.start_awaiting_prior_message {
             return Continue(self.finish(history, offset, message_before_start(polled, offset)));
         }

@@ -1,0 +1,250 @@
+//! Tells the logs of one partition apart by the append times of their messages.
+//!
+//! A purge keeps the creation times, so a lookup cannot tell growth from a purge that more messages
+//! have followed. Every poll that returns a message can, because append times rise with the
+//! offsets: a newer message at an old offset belongs to another log. A lagging node cannot return
+//! such a message, so it counts whichever node has answered.
+//!
+//! While nobody reads a log, the ledger's owner polls its *head*, which is its first message,
+//! whenever a lookup shows another end.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Ledger, Log, LossCause};
+use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Observer, ShownLog};
+use crate::statefile::witness::{AppendTime, Witness};
+use crate::time::Millis;
+
+/// A new log may have the length of the old one, so the head is also polled at this interval.
+pub(super) const HEAD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The messages with the lowest and the highest offset that polls have shown of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Landmarks {
+    pub first: AppendTime,
+    pub last: AppendTime,
+}
+
+impl Landmarks {
+    /// Whether the message belongs to a newer log.
+    pub fn precede(self, message: AppendTime) -> bool {
+        [self.first, self.last].iter().any(|it| it.rules_out(message.offset, message.micros))
+    }
+
+    /// Whether the message belongs to an older log, or was appended after the clock went back.
+    fn follow(self, message: AppendTime) -> bool {
+        message.rules_out(self.first.offset, self.first.micros)
+    }
+}
+
+impl Log {
+    pub(super) fn add_landmark(&mut self, message: AppendTime) {
+        let known = self.landmarks.get_or_insert(Landmarks { first: message, last: message });
+        if message.offset < known.first.offset {
+            known.first = message;
+        }
+        if message.offset >= known.last.offset && message.micros >= known.last.micros {
+            known.last = message;
+        }
+    }
+
+    /// Takes a message of this log, and the `end` in its reply.
+    fn add_message(&mut self, message: AppendTime, end: u64) {
+        self.add_landmark(message);
+        self.earlier = self.earlier.max(end);
+    }
+
+    /// Takes what polls have shown of this log while it had no landmarks.
+    pub(super) fn absorb(&mut self, polled: &Log) {
+        self.landmarks = polled.landmarks;
+        self.earlier = self.earlier.max(polled.earlier);
+    }
+
+    fn precedes(&self, message: AppendTime) -> bool {
+        self.landmarks.is_some_and(|it| it.precede(message))
+    }
+
+    /// Whether this log has taken the place of the `former` one in the same partition.
+    pub(super) fn succeeds(&self, former: &Log) -> bool {
+        self.is_in_partition_of(former)
+            && self.landmarks.is_some_and(|it| former.precedes(it.first))
+    }
+
+    /// The append time of the newest message that is known.
+    pub(super) fn newest_time(&self) -> u64 {
+        self.landmarks.map_or(0, |it| it.last.micros)
+    }
+}
+
+impl Ledger {
+    /// The first known message of the present log, if that is a later one.
+    pub fn later_head(&self) -> Option<AppendTime> {
+        Some(self.later.last()?.landmarks?.first)
+    }
+
+    pub fn with_later_head(mut self, head: Option<AppendTime>) -> Ledger {
+        self.later.last_mut().zip(head).into_iter().for_each(|(log, it)| log.add_landmark(it));
+        self
+    }
+
+    /// Returns whether the head must be polled, once for each `end` that a lookup has shown.
+    pub fn poll_head(&mut self, end: u64) -> bool {
+        let read = self.read.as_mut().filter(|_| end != self.position);
+        let present = self.later.last_mut().or(read);
+        present.is_some_and(|log| std::mem::replace(&mut log.probed_end, end) != end && end > 0)
+    }
+
+    /// Whether a poll has shown a log whose topic only the next lookup can name.
+    pub fn awaits_lookup(&self) -> bool {
+        self.polled.is_some()
+    }
+
+    /// Whether a message has shown that the partition of the read log has a newer one.
+    pub(super) fn is_succeeded(&self) -> bool {
+        let mut others = self.later.iter().chain(&self.polled);
+        self.read.as_ref().is_some_and(|read| others.any(|log| log.succeeds(read)))
+    }
+
+    /// Takes the reply to any poll. `witness` is that of the reader's position.
+    pub fn observe_reply(
+        &mut self,
+        shown: ShownLog,
+        witness: Witness,
+        by: &Observer<'_>,
+        now: Millis,
+    ) {
+        let Some(first) = shown.first.filter(|it| it.appended_at > 0) else { return };
+        let message = first.append_time();
+        if let Some(read) = &mut self.read {
+            witness.appended.into_iter().for_each(|it| read.add_landmark(it));
+        }
+        if let Some(read) = self.read_log_with(message) {
+            read.add_message(message, shown.end);
+        } else if by.may_lag && self.is_of_ended_log(message) {
+            // The node still has a log that the cluster has replaced. Its lookup showed that log.
+            self.later.pop_if(|log| log.landmarks.is_none() && by.may_show_ended_log());
+        } else if !self.later.is_empty() {
+            self.observe_later_message(message, shown.end, now);
+        } else if !contradicts(witness, shown) || self.read.iter().any(|it| it.precedes(message)) {
+            self.observe_message(message, shown.end, now);
+        }
+    }
+
+    /// The read log, if this message continues it and is older than the partition that has replaced
+    /// it. A later lookup has then overtaken the reply.
+    fn read_log_with(&mut self, message: AppendTime) -> Option<&mut Log> {
+        let read = self.read.as_mut().filter(|read| !read.is_closed)?;
+        let last = read.landmarks?.last;
+        let replaced_at = self.later.iter().find(|log| log.is_newer_than(read))?.partition?;
+        let is_in_time = (last.micros..replaced_at).contains(&message.micros);
+        (is_in_time && message.offset >= last.offset && !read.precedes(message)).then_some(read)
+    }
+
+    /// Whether the message is too old for the present log.
+    fn is_of_ended_log(&self, message: AppendTime) -> bool {
+        let present = self.later.last().or(self.polled.as_ref()).or(self.read.as_ref());
+        let succeeded = self.read.as_ref().filter(|_| self.is_succeeded());
+        present.and_then(|log| log.landmarks).is_some_and(|it| it.follow(message))
+            || message.micros <= self.ended_until.max(succeeded.map_or(0, Log::newest_time))
+    }
+
+    /// Takes a message while no lookup has shown a later log. A poll names no topic, so a message
+    /// that the landmarks of the read log do not cover is kept apart until the next lookup.
+    pub(super) fn observe_message(&mut self, message: AppendTime, end: u64, now: Millis) {
+        let Some(read) = &mut self.read else { return };
+        if let Some(former) = self.polled.take_if(|log| log.precedes(message)) {
+            match read.landmarks {
+                None => read.absorb(&former),
+                Some(_) => {
+                    self.losses.extend(former.loss(LossCause::Rewritten, 0..former.earlier, now))
+                }
+            }
+        }
+        match read.landmarks {
+            Some(known) if !known.precede(message) && message.offset <= known.last.offset => {
+                read.add_message(message, end)
+            }
+            Some(known) if !known.precede(message) && self.polled.is_none() => {}
+            _ => self.polled.get_or_insert_with(|| read.successor()).add_message(message, end),
+        }
+    }
+
+    /// Takes a message of the present later log, or of one that has taken its place.
+    pub(super) fn observe_later_message(&mut self, message: AppendTime, end: u64, now: Millis) {
+        let Some(mut present) = self.later.pop() else { return };
+        let differs = |it: Landmarks| it.first.offset == message.offset && it.first != message;
+        // The reported start identifies a log of which no message was seen.
+        let is_below_start = self.read.is_some() && message.offset < present.owed_from;
+        if present.precedes(message) || present.landmarks.map_or(is_below_start, differs) {
+            let mut next = present.successor();
+            // The latest lookup has already shown the next log, unless that one is shorter.
+            if end >= present.seen {
+                next.seen = present.seen;
+                present.limit_to(present.earlier);
+            }
+            self.close_later_log(&present, LossCause::Rewritten, now);
+            present = next;
+        }
+        present.add_message(message, end);
+        for log in Vec::from_iter(self.later.extract_if(.., |log| present.succeeds(log))) {
+            self.close_later_log(&log, LossCause::Rewritten, now);
+        }
+        self.later.push(present);
+    }
+
+    /// Files the log that only polls have shown. It is in the topic and the partition with these
+    /// creation times, unless its messages are older than they are.
+    pub(super) fn file_polled_log(&mut self, created_at: Option<(u64, u64)>) {
+        let Some(mut log) = self.polled.take() else { return };
+        if let Some((topic, partition)) = created_at.filter(|(_, it)| *it <= log.newest_time()) {
+            log.topic = topic;
+            log.partition = Some(partition);
+        }
+        match &mut self.read {
+            Some(read) if read.landmarks.is_none() && log.is_in_partition_of(read) => {
+                read.absorb(&log)
+            }
+            _ => self.later.push(log),
+        }
+    }
+
+    /// Takes the reply to a poll of the head, which may also confirm the end of the read log.
+    pub fn observe_head(
+        &mut self,
+        shown: ShownLog,
+        witness: Witness,
+        by: &Observer<'_>,
+        now: Millis,
+    ) {
+        self.observe_reply(shown, witness, by, now);
+        let Some(head) = shown.first.filter(|_| self.later.is_empty()) else { return };
+        let is_believed = !by.may_show_ended_log();
+        if contradicts(witness, shown) || self.is_succeeded() {
+            if is_believed {
+                self.observe_other_log(shown.end);
+            }
+            return;
+        } else if !is_believed && self.is_of_ended_log(head.append_time()) {
+            return;
+        }
+        let read = self.read.as_mut().filter(|log| log.ending.is_none() && shown.end >= log.seen);
+        let Some(log) = read else { return };
+        log.earlier = log.earlier.max(shown.end);
+        if !is_believed {
+            return;
+        }
+        log.seen = shown.end;
+        // An old head rules out a purge, but not a tail that was lost during an outage.
+        let is_old = witness.appended.is_some_and(|known| head.offset <= known.offset);
+        if is_old && self.outage.is_none() {
+            self.observe_poll(shown.end, by, now);
+        }
+    }
+}
+
+fn contradicts(witness: Witness, shown: ShownLog) -> bool {
+    let known = KnownLog { witness, ..KnownLog::default() };
+    matches!(known.compare(&Observation::Poll(shown)), Some(Ending::Rewritten(_)))
+}
