@@ -95,6 +95,11 @@ impl UpstreamTopic {
             || info.partitions.iter().any(|row| self.is_added_again(row))
     }
 
+    /// Whether a look after `asked_at` has shown that the log of this partition has ended.
+    pub fn has_ended_since(&self, id: u32, asked_at: Millis) -> bool {
+        asked_at < self.looked_at && self.ledgers.balance(id).ending.is_some()
+    }
+
     pub fn is_added_again(&self, row: &PartitionInfo) -> bool {
         self.ledgers.balance(row.id).ending == Some(LossCause::AddedAgain)
     }

@@ -21,7 +21,7 @@ use super::topic::UpstreamTopic;
 use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
 use crate::config::RoutedMirrorPlan;
-use crate::iggy_wire::{Record, Reply, Request, Verify};
+use crate::iggy_wire::{Record, Reply, Request};
 use crate::ingest::iggy::evidence::Evidence;
 use crate::ingest::iggy::ledger::Accepted;
 use crate::ingest::iggy::watcher::TopicChange;
@@ -391,14 +391,8 @@ impl UpstreamSession {
             (CreateTopic(topic), _) => self.topics[topic].creation = None,
             // A later look has overtaken these answers. Their requests stay due.
             (Lookup(topic), _) if asked_at < self.topics[topic].looked_at => {}
-            (Poll(topic, id), answer)
-                if asked_at < self.topics[topic].looked_at
-                    && self.topics[topic].ledgers.balance(id).ending.is_some() =>
-            {
-                if let LinkAnswer::Polled(polled, _) = answer {
-                    let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
-                    self.count_reply(cx, position, (topic, id), &polled, &records);
-                }
+            (Poll(topic, id), answer) if self.topics[topic].has_ended_since(id, asked_at) => {
+                self.count_late_answer(cx, position, (topic, id), answer)
             }
             (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
                 return self.handle_lookup(cx, position, topic, info.as_ref(), is_acked);

@@ -11,7 +11,7 @@ use super::uncopied::{EndedBacklog, UncopiedLogs};
 use super::{Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::{Polled, TopicInfo, Verify};
-use crate::ingest::iggy::ledger::{Balance, Ledger, LossCause};
+use crate::ingest::iggy::ledger::{Ledger, LossCause};
 use crate::ingest::iggy::log_identity::Observer;
 use crate::shard::mirror::history::shown_log;
 use crate::statefile::FeedState;
@@ -122,9 +122,7 @@ impl Provisioner {
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
         ledger.observe_reply(shown, Witness::default(), &by, now.mono);
         if let Some(head) = ledger.later_head() {
-            let Balance { later_end, later_waiting, .. } = ledger.balance();
-            let is_successor = later_waiting == later_end && !ledger.is_in_doubt();
-            self.rounds.records.save_head(name, id, head, is_successor);
+            self.rounds.records.save_head(name, id, head);
         }
         self.collect_endings(now, name, true);
         self.topics.get_mut(name).into_iter().for_each(|topic| topic.uncopied.handle_head(id));

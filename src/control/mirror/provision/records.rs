@@ -333,26 +333,21 @@ impl ControlRecords {
     }
 
     /// Saves the head of a log as the append time of its start, if the copy will begin there. No
-    /// message before the start is newer, so that time also dates the start. A log that
-    /// `is_successor` has followed the one for which the start was fixed, and is copied from 0.
-    pub(super) fn save_head(
-        &mut self,
-        name: &TopicPlan,
-        partition: u32,
-        head: AppendTime,
-        is_successor: bool,
-    ) {
+    /// message before the start is newer, so that time also dates the start. A newer head below the
+    /// start belongs to the next log, which is owed from offset 0.
+    pub(super) fn save_head(&mut self, name: &TopicPlan, partition: u32, head: AppendTime) {
         let skips = self.skips_messages();
         let Some(start) = self.state.starts.get_mut(&pair(name)).filter(|_| !skips) else { return };
         let Some(offset) = start.offsets.get_mut(&partition) else { return };
         let known = start.append_times.get(&partition).copied();
-        if is_successor && known != Some(head.micros) {
-            self.is_outdated |= std::mem::take(offset) > 0;
-        }
-        if *offset == head.offset {
-            start.append_times.insert(partition, head.micros);
-        } else if is_successor || *offset > head.offset {
+        if head.offset < *offset {
             start.append_times.remove(&partition);
+            if known.is_some_and(|micros| head.micros > micros) {
+                *offset = 0;
+            }
+        }
+        if head.offset == *offset {
+            start.append_times.insert(partition, head.micros);
         }
         self.is_outdated |= start.append_times.get(&partition).copied() != known;
     }

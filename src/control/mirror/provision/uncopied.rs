@@ -48,8 +48,8 @@ pub(super) struct EndedBacklog {
     pub counts: BTreeMap<u32, u64>,
     /// The end offsets of those logs that the topic had when it was first seen under this name.
     pub ends: BTreeMap<u32, u64>,
-    /// Whether the topic has stayed, and the copy of the ended logs was held up. A feed that has
-    /// begun meanwhile has then most likely begun in the next log.
+    /// Whether the partition has another log now, and the copy of the ended logs was held up. A
+    /// feed that has begun meanwhile has then most likely begun in the next log.
     pub was_held_up: bool,
     earlier_purges: u64,
 }
@@ -70,7 +70,12 @@ impl UncopiedLogs {
         let is_replaced = topic_created_at != found;
         let has_heads = !records.skips_messages() && !is_replaced;
         let ledgers = ends.iter().map(|(&id, &end)| {
-            let start = if is_replaced { Some(0) } else { fixed.offsets.get(&id).copied() };
+            let start = match is_replaced {
+                // The start is forgotten, so the size of the loss is unknown.
+                true if records.skips_messages() => Some(end.saturating_sub(1)),
+                true => Some(0),
+                false => fixed.offsets.get(&id).copied(),
+            };
             let time = fixed.append_times.get(&id).filter(|_| has_heads);
             let head = start.zip(time).map(|(offset, &micros)| AppendTime { offset, micros });
             let ledger = Ledger::unread(id, topic_created_at, start, end);
@@ -92,7 +97,7 @@ impl UncopiedLogs {
             let is_wanted = later_waiting > 0 && (self.is_held_up || self.was_held_up);
             (is_wanted && ledger.poll_head(later_end)).then_some(*id)
         });
-        self.was_held_up |= due.is_some();
+        self.was_held_up = due.is_some() || (self.was_held_up && !self.ledgers.is_empty());
         due
     }
 
@@ -151,13 +156,14 @@ impl UncopiedLogs {
         for (&partition, ledger) in &mut self.ledgers {
             for loss in ledger.take_losses(|_| true) {
                 let is_of_partition = !loss.may_be_renamed() && !loss.cause.is_purge();
+                let has_next_log = loss.cause.is_purge() || loss.cause == LossCause::AddedAgain;
                 let key = (loss.topic, loss.cause, is_of_partition.then_some(partition));
                 let ending = endings.entry(key).or_insert_with(|| EndedBacklog {
                     partition,
                     first: loss,
                     counts: BTreeMap::new(),
                     ends: BTreeMap::new(),
-                    was_held_up: self.was_held_up && !loss.may_be_renamed(),
+                    was_held_up: self.was_held_up && has_next_log,
                     earlier_purges: self.purges,
                 });
                 *ending.counts.entry(partition).or_default() += loss.count();

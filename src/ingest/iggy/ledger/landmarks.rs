@@ -3,7 +3,8 @@
 //! A purge keeps the creation times, so a lookup cannot tell growth from a purge that more messages
 //! have followed. Every poll that returns a message can, because append times rise with the
 //! offsets: a newer message at an old offset belongs to another log. A lagging node cannot return
-//! such a message, so it counts whichever node has answered.
+//! such a message, so it counts whichever node has answered. A server's clock can go back at a
+//! restart, so a log's last landmark is also its newest one.
 //!
 //! While nobody reads a log, the ledger's owner polls its *head*, which is its first message,
 //! whenever a lookup shows another end.
@@ -123,7 +124,7 @@ impl Ledger {
         if let Some(read) = self.read_log_with(message) {
             read.add_message(message, shown.end);
         } else if by.may_lag && self.is_of_ended_log(message) {
-            // The node still has a log that the cluster has replaced. Its lookup showed that log.
+            // The node still has a log that has ended, so what its lookup showed was no new log.
             self.later.pop_if(|log| log.landmarks.is_none() && by.may_show_ended_log());
         } else if !self.later.is_empty() {
             self.observe_later_message(message, shown.end, now);

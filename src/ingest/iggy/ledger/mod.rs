@@ -331,8 +331,7 @@ impl Ledger {
                 continue;
             }
             let verdict = log.judge_lookup(self.partition, info, by, now.mono);
-            let is_trimmed =
-                |row: &PartitionInfo| log.landmarks.is_some_and(|it| it.last.offset < row.start());
+            let is_trimmed = |row: &PartitionInfo| row.start() >= log.seen.max(1);
             let ending = match verdict {
                 // A server that is starting may lack a whole topic.
                 Verdict::Doubted(doubt) if doubt.ending == Ending::Deleted => None,
@@ -491,7 +490,7 @@ impl Ledger {
             log.continue_to(end);
         }
         self.accepted.into_iter().for_each(|it| log.add_landmark(it));
-        // A log that only lookups have shown was a lagging view of the read one.
+        // A later log with newer messages is lost. Any other was a lagging view of the read one.
         self.later.retain(|later| later.succeeds(log));
         for later in std::mem::take(&mut self.later) {
             self.close_later_log(&later, LossCause::Rewritten, now);

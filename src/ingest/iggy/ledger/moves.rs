@@ -38,7 +38,7 @@ pub(crate) enum Passing {
 #[derive(Clone, Debug)]
 pub(crate) struct ShownMessages {
     pub offsets: Range<u64>,
-    /// The append time of the last one.
+    /// The append time of the last one, or of an earlier one if the clock has gone back since.
     pub appended_at: u64,
     pub log_end: u64,
 }

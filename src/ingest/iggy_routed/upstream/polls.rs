@@ -10,6 +10,7 @@ use crate::ingest::iggy::fingerprint::{end_of_log_shown, is_from_deleted_topic};
 use crate::ingest::iggy::ledger::{Accepted, LossCause, POSSIBLE_GAP, Passing, ShownMessages};
 use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Probe, ShownLog, Verdict};
 use crate::ingest::iggy_routed::advice::{describe_hole, problem_in, report};
+use crate::ingest::iggy_routed::io::LinkAnswer;
 use crate::ingest::iggy_routed::ledgers::report_losses;
 use crate::ingest::iggy_routed::partition::{PollOutcome, PollReply};
 use crate::ingest::iggy_routed::policy::{apply_on_history_changed, apply_on_offset_expired};
@@ -116,8 +117,22 @@ impl UpstreamSession {
         Ok(effect)
     }
 
+    /// Counts what the answer to a poll shows of a log that has ended meanwhile.
+    pub(super) fn count_late_answer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &MirrorPosition,
+        partition: (usize, u32),
+        answer: LinkAnswer,
+    ) {
+        if let LinkAnswer::Polled(polled, _) = answer {
+            let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
+            self.count_reply(cx, position, partition, &polled, &records);
+        }
+    }
+
     /// Shows the partition's ledger a reply, whether or not the reader will use its `records`.
-    pub(super) fn count_reply(
+    fn count_reply(
         &mut self,
         cx: &mut SourceCtx<'_>,
         position: &MirrorPosition,
@@ -147,7 +162,7 @@ impl UpstreamSession {
         let first = records.first().map_or(0, Record::first_offset);
         let shown = ShownMessages {
             offsets: first..records.last().map_or(0, Record::next_offset),
-            appended_at: records.last().map_or(0, |record| record.appended_at().0),
+            appended_at: records.iter().map(|it| it.appended_at().0).max().unwrap_or(0),
             log_end: end,
         };
         let accepted = ledger.accept(VecDeque::from(records), shown, cx.now.mono);

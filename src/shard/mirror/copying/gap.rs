@@ -148,15 +148,8 @@ impl GapDetector {
             ..shown_log(from, cursor, polled, &records)
         };
         match self.query {
-            OffsetJumpQuery::Earliest
-                if first == Some(found) && crash_lost_all_messages(upstream, checkpoint, found) =>
-            {
+            OffsetJumpQuery::Earliest if is_other_log(upstream, checkpoint, first, found) => {
                 return JumpFinding::LacksLastMessage(without_expiry(0));
-            }
-            OffsetJumpQuery::Earliest
-                if upstream.history().begins_at(cursor) && first.is_some_and(|it| it < cursor) =>
-            {
-                return JumpFinding::LacksLastMessage(shown_log(0, cursor, polled, &records));
             }
             OffsetJumpQuery::Earliest => {
                 if first == Some(checkpoint.position()) {
@@ -304,6 +297,19 @@ impl GapDetector {
         }
         true
     }
+}
+
+/// Whether the `first` offset of a log that has jumped to `found` suggests another log.
+fn is_other_log(
+    upstream: &Upstream,
+    checkpoint: &MirrorCheckpoint,
+    first: Option<u64>,
+    found: u64,
+) -> bool {
+    let cursor = upstream.reader().cursor();
+    let is_below_start =
+        upstream.history().begins_at(cursor) && first.is_some_and(|it| it < cursor);
+    is_below_start || (first == Some(found) && crash_lost_all_messages(upstream, checkpoint, found))
 }
 
 /// Whether a log that begins at `earliest` has lost all copied messages in a crash. A server

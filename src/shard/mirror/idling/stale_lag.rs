@@ -14,6 +14,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Request, TopicInfo, Verify};
+use crate::ingest::iggy::ledger::LossCause;
 use crate::shard::event::Wake;
 use crate::shard::mirror::history::shown_log;
 use crate::shard::mirror::parts::{FeedConfig, MirrorFeedComponents, PartitionQuery};
@@ -170,8 +171,13 @@ impl StaleLagLookups {
             let balance = history.balance();
             let has_backlog = balance.end > checkpoint.position();
             cx.ready_feeds.extend((has_backlog || history.may_have_ended()).then_some(*id));
-            let has_changed =
-                has_backlog && balance != before && history.ledger().is_read_log(info);
+            // A log that was too short for a while may be the same one, which its anchor shows.
+            let has_regrown = balance.ending == Some(LossCause::Shortened)
+                && !balance.is_closed
+                && balance.later_end >= checkpoint.position().max(1);
+            let has_changed = (has_backlog || has_regrown)
+                && balance != before
+                && history.ledger().is_read_log(info);
             match anchor_poll(feed.parts).filter(|_| has_changed) {
                 _ if feed.is_copying => _ = self.with_large_head.remove(id),
                 _ if self.polls.contains_key(id) => {}
@@ -228,6 +234,7 @@ impl StaleLagLookups {
         let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
         let history = parts.upstream.history_mut();
         let before = history.balance().ending;
+        let had_losses = history.ledger().has_losses();
         match poll {
             IdlePoll::Head => history.count_reply(cx.conns, polled, cx.now),
             IdlePoll::Anchor => {
@@ -235,10 +242,9 @@ impl StaleLagLookups {
             }
         }
         // Only a lookup shows which log has followed one that has ended.
-        if history.balance().ending != before
-            || history.ledger().has_losses()
-            || history.ledger().awaits_lookup()
-        {
+        let has_ended =
+            history.balance().ending != before || (history.ledger().has_losses() && !had_losses);
+        if has_ended || history.ledger().awaits_lookup() {
             self.queue_lookup(id, &parts.config.topic.upstream);
         } else {
             self.queue_head_poll(parts);

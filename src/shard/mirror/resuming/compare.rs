@@ -358,6 +358,19 @@ impl LogTailComparison {
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));
         }
+        self.handle_no_match(checkpoint, history, ctx, asked, (first, log_end))
+    }
+
+    /// Handles a reply that has none of the messages from the offset `asked` on. It begins with the
+    /// message at `first`, if it has any.
+    fn handle_no_match(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        history: &mut UpstreamHistory,
+        ctx: &mut Ctx<'_>,
+        asked: Option<u64>,
+        (first, log_end): (Option<u64>, u64),
+    ) -> Flow<ComparisonOutcome> {
         let now = ctx.now.mono;
         let shown = first.map_or(0, |first| log_end.saturating_sub(first));
         if let Some(asked) = asked.filter(|_| history.message_count() > shown) {
@@ -373,7 +386,7 @@ impl LogTailComparison {
         }
         // Another node may still have the messages that this one lacks.
         let known = history.known_log(checkpoint);
-        let start = first.filter(|first| Some(*first) > asked && asked.is_some());
+        let start = first.filter(|first| asked.is_some_and(|asked| *first > asked));
         if let Some((reason, detail)) =
             start.and_then(|it| history.node().doubt_start(ctx, &known, it))
         {
