@@ -277,6 +277,8 @@ pub struct MirrorPlan {
     pub(crate) on_bad_record: OnBadRecord,
     /// The patterns that add further topics. Each topic that they find gets a copy of the plan.
     pub(crate) selection: Arc<Selection>,
+    /// If this is false, a copy that keeps its name gets no mark, which would use up a group id.
+    pub(crate) mark_copies: bool,
     /// `None` syncs the options of the topics that a pattern adds, and not those of listed ones.
     /// A raised limit is followed in any case.
     pub(crate) sync_topic_options: Option<bool>,

@@ -197,6 +197,7 @@ impl Cutover<'_> {
         if !self.summary.is_refused() {
             // The marks can be removed only if the destination answers.
             self.count_marked().map_err(peer)?;
+            self.mark_deleted_copies()?;
             let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
             self.record_stranded()?;
             self.mirror.stop_for_good(failback.as_ref())?;
@@ -224,20 +225,41 @@ impl Cutover<'_> {
         if losses.is_empty() { Ok(()) } else { self.mirror.record_losses(&losses) }
     }
 
+    /// The deleted topics whose copies keep a mark, each with its creation time if that is saved.
+    ///
+    /// The mark tells a failback that the topic was deleted before the cutover. Nothing else does
+    /// so for a copy without positions, so that keeps its mark under every policy.
+    fn staying_marks(&mut self) -> Result<Vec<(TopicPlan, Option<u64>)>, CommandFailure> {
+        if self.deleted.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (_, saved) = self.read_state()?;
+        let staying = self.deleted.iter().filter_map(|topic| {
+            let entry = saved.get(topic).and_then(|entries| entries.values().next());
+            let stays = self.source.follows_history() || entry.is_none();
+            stays.then(|| (topic.clone(), entry.map(|it| it.upstream_created_at)))
+        });
+        Ok(staying.collect())
+    }
+
+    /// Adds the marks that must stay, if the mirror has left its copies unmarked.
+    fn mark_deleted_copies(&mut self) -> Result<(), CommandFailure> {
+        if self.source.mark_copies {
+            return Ok(());
+        }
+        let topics = self.staying_marks()?;
+        let added =
+            self.connections.run(async |both| destination::add_marks(&both.down, &topics).await);
+        added.map_err(peer)
+    }
+
     fn finish(&mut self) -> Result<(), CommandFailure> {
         let copies = self.deleted.iter().map(|topic| &topic.downstream).collect();
         let kept =
             self.connections.run(async |both| old_copies::describe(&both.down, copies).await);
         self.summary.warnings.extend(kept);
-        // A mark that stays tells a failback that the topic was deleted before the cutover. Nothing
-        // else does so for a copy without positions, so that keeps its mark under every policy.
-        let follows_history = self.source.follows_history();
-        if !self.deleted.is_empty() {
-            let (_, saved) = self.read_state()?;
-            for topic in self.deleted.iter().filter(|it| follows_history || !saved.contains_key(it))
-            {
-                self.topics.remove(topic);
-            }
+        for (topic, _) in self.staying_marks()? {
+            self.topics.remove(&topic);
         }
         let marked = match self.args.dry_run {
             true => self.count_marked(),

@@ -149,8 +149,11 @@ impl ClusterComparison<'_> {
                 && offsets.groups.iter().all(|it| it.consumer != *consumer)
         });
         let parts = try_side_by_side(self.topics, async |topic| {
-            let (up, down) = (both.up.topic(&topic.upstream), both.down.topic(&topic.downstream));
-            let (original, copy, groups) = monoio::join!(up, down, group_ids(both, topic));
+            let (original, copy, groups) = monoio::join!(
+                both.up.topic(&topic.upstream),
+                both.down.topic(&topic.downstream),
+                group_ids(both, topic)
+            );
             let Some(original) = original? else { return Ok(Default::default()) };
             let entries = saved.get(&topic.upstream).map_or(&[][..], Vec::as_slice);
             let mut report = groups?;

@@ -136,11 +136,11 @@ pub(crate) fn migrate(
         preview.map_err(|(exit, why)| (exit, reword(config, &why)))
     };
     let mut preview = ask()?;
+    let copy_ends = preview.find_copy_ends(config, display)?;
     if preview.refusals.is_empty() && !request.is_dry_run {
         lock = Some(dir.save(&file, lock)?);
-        if !preview.to_adopt.is_empty() {
-            display.show_step("finding the ends of the copies that the new cluster already has");
-            occupied::adopt(config, &preview.to_adopt)?;
+        if !copy_ends.is_empty() {
+            occupied::adopt(config, &copy_ends)?;
             preview = ask()?;
         }
     }
@@ -202,7 +202,7 @@ impl Migration<'_> {
     fn copy_and_compare(&mut self, summary: &mut PassSummary) -> Result<(), CommandFailure> {
         let dir = self.request.dir;
         let mut earlier_messages = self.sent_messages()?;
-        let mut comparison = MessageComparison::resume(self.config, dir)?;
+        let mut comparison = MessageComparison::resume(self.config, dir, &mut self.connections)?;
         dir.end_pause()?;
 
         let started = Instant::now();

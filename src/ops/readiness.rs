@@ -37,7 +37,8 @@ pub(crate) async fn examine<'a>(
     let moved_users = &RefCell::default();
     let check =
         Check { plan: source, names, others: &others, moving: Some(&moving), mode, moved_users };
-    let rules = Rules { follows: source.follows_history(), ..rules };
+    let spares_group_ids = !source.mark_copies;
+    let rules = Rules { follows: source.follows_history(), spares_group_ids, ..rules };
     let rules = rules.with_standalone(&source.standalone_consumers);
     let copies = &RefCell::new(copies);
     let scope = SyncScope { upstream: up, destination: down, copies, is_cancelled: &|| false };

@@ -364,11 +364,14 @@ fn the_dry_run_the_finish_and_the_cutover_list_the_same_differences() {
 fn a_destination_with_other_messages_is_refused_before_anything_is_copied() {
     let Some(rig) = Rig::new() else { return };
     let other = TopicName::new("shop", "returns");
-    for cluster in [rig.old(), rig.copy()] {
+    for (cluster, seed) in [(rig.old(), 2), (rig.copy(), 3)] {
         cluster.create_topic(&other, 1);
-        cluster.append(&other, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+        cluster.append(&other, 0, &[Workload::new(seed).message(0, seed, 1_000)]);
     }
-    rig.says(&[], 1, &["shop/returns", "are swapped", "left out with --exclude"]);
+    for arguments in [&["--dry-run"][..], &[], &["--accept-risk", "destination_in_use"]] {
+        let text = rig.says(arguments, 1, &["shop/returns", "are swapped", "out with --exclude"]);
+        assert!(!text.contains("has begun"), "{text}");
+    }
     assert!(!rig.dir().exists());
     rig.says(&["--exclude", "shop/returns"], 0, &["Copied 200 messages"]);
     let accepted = finish(&["--accept-risk", "topics_left_behind,ids_differ"]);
@@ -511,14 +514,55 @@ fn a_password_may_contain_the_separators_of_a_connection_string() {
 }
 
 #[test]
-fn a_group_that_is_younger_than_the_copy_has_another_id() {
+fn groups_that_are_younger_than_the_copy_keep_their_ids() {
+    let Some(rig) = Rig::new() else { return };
+    let mut old = Groups::at(&rig.old().address());
+    rig.says(&[], 0, &[]);
+    old.commit(&rig.topic, "billing", 0, 5);
+    old.store_as(&rig.topic, (STANDALONE, ""), 1, 49);
+    rig.says(&finish(&["--consumer=mailr"]), 1, &["consumer_unknown"]);
+
+    // Neither a refused finish nor a complete one uses up an id.
+    for (group, offset) in [("audit", 7), ("search", 9)] {
+        old.commit(&rig.topic, group, 0, offset);
+        let last = rig.json(&finish(&["--consumer="]), 0);
+        assert!(kinds(&last).is_empty(), "{last}");
+        let mut new = Groups::at(&rig.copy().address());
+        assert_eq!(new.offset(&rig.topic, group, 0), Some(offset));
+        assert_eq!(new.list(&rig.topic), old.list(&rig.topic));
+    }
+}
+
+#[test]
+fn the_marks_of_an_earlier_release_are_recognized_and_removed() {
     let Some(rig) = Rig::new() else { return };
     rig.says(&[], 0, &[]);
-    Groups::at(&rig.old().address()).commit(&rig.topic, "billing", 0, 5);
-    for arguments in [finish(&["--dry-run"]), finish(&[])] {
-        rig.says(&arguments, 1, &["ids_differ: group \"billing\" of shop/orders has the id"]);
-    }
-    rig.says(&finish(&["--accept-risk", "ids_differ"]), 0, &["1 consumer group."]);
+    let file = rig.dir().join("tidegate.toml");
+    let text = std::fs::read_to_string(&file).expect("the file");
+    std::fs::write(&file, text.replace("mark_copies = false", "mark_copies = true")).unwrap();
+    rig.says(&[], 0, &[]);
+    let mut new = Groups::at(&rig.copy().address());
+    assert_eq!(new.list(&rig.topic).len(), 1, "the copy is marked");
+    std::fs::remove_dir_all(rig.dir()).expect("the directory");
+
+    let [from, to] = rig.swapped();
+    rig.says(&[&from, &to], 1, &["are copies from the cluster of --to"]);
+    rig.says(&FINISH, 0, &["Copied 0 messages", "found 200 equal"]);
+    assert!(new.list(&rig.topic).is_empty());
+}
+
+#[test]
+fn the_finish_marks_the_copy_of_a_deleted_topic_for_a_failback() {
+    let Some(rig) = Rig::new() else { return };
+    let deleted = TopicName::new("shop", "returns");
+    rig.old().create_topic(&deleted, 1);
+    rig.old().append(&deleted, 0, &[Workload::new(2).message(0, 0, 1_000)]);
+    rig.says(&[], 0, &[]);
+    rig.add_key("on_history_changed = \"follow\"");
+    rig.old().delete_topic(&deleted);
+    rig.says(&FINISH, 0, &[]);
+    let mut new = Groups::at(&rig.copy().address());
+    assert_eq!([&deleted, &rig.topic].map(|topic| new.list(topic).len()), [1, 0]);
 }
 
 #[test]

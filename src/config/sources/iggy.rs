@@ -116,6 +116,7 @@ pub(super) fn read(
         on_bad_record: read_on_bad_record(section),
         selection: Arc::new(selection.unwrap_or_default()),
         max_upstream_connections: read_max_connections(section),
+        mark_copies: section.boolean_or("mark_copies", true),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(offsets_interval),
         standalone_consumers: read_standalone_consumers(section).into(),

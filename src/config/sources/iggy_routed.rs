@@ -36,7 +36,7 @@ const MIRROR_KEYS: [(&[&str], &str); 12] = [
     (&["sync_topic_options"], "routing.topic_defaults has the options of its topics"),
     (&["sync_consumer_offsets", "consumer_offsets_interval"], "it keeps no map of offsets"),
     (&["standalone_consumers"], "it keeps no map of offsets"),
-    (&["sync_permissions"], "its topics are no copies of upstream's"),
+    (&["sync_permissions", "mark_copies"], "its topics are no copies of upstream's"),
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
     (&["idle_interval"], "poll_interval sets how often it polls an idle partition"),
     (&["topic_lag_metrics"], "it reports only the lag of the whole source"),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, TopicPlan};
 use crate::control::mirror::offsets::is_receipt;
-use crate::control::mirror::provision::mark::is_mark;
+use crate::control::mirror::provision::mark::{Origin, is_mark};
 use crate::iggy_client::admin::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
 };
@@ -27,6 +27,23 @@ pub(super) async fn count_marked(
 ) -> Result<usize, AdminError> {
     let marks = try_side_by_side(topics, async |topic| marks(down, &topic.downstream).await);
     Ok(marks.await?.iter().filter(|marks| !marks.is_empty()).count())
+}
+
+/// Marks the copies of these topics, each of which comes with its creation time if that is known.
+pub(super) async fn add_marks(
+    down: &AdminClient,
+    topics: &[(TopicPlan, Option<u64>)],
+) -> Result<(), AdminError> {
+    let added = try_side_by_side(topics, async |(name, created_at)| {
+        let group = Origin::of(&name.upstream, created_at.unwrap_or(0)).group().into();
+        let TopicName { stream, topic } = name.downstream.clone();
+        match down.call(&Request::CreateGroup { stream, topic, group }).await {
+            Err(error) if error.is_not_found() => Ok(()),
+            Err(error) if error.refusal().is_some_and(|it| it.is_exists()) => Ok(()),
+            created => created.map(drop),
+        }
+    });
+    added.await.map(drop)
 }
 
 /// Makes originals of the destination topics. Returns how many had marks.

@@ -320,6 +320,8 @@ impl MigrationSettings {
             }
         }
         let source = table_at(root, &["sources", SOURCE]);
+        // A mark would take the id of the next consumer group that a client creates upstream.
+        source.entry("mark_copies").or_insert(false.into());
         for (key, list) in [("include", &self.include), ("exclude", &self.exclude)] {
             if !list.is_empty() {
                 source.insert(key.into(), patterns(list));

@@ -1,7 +1,8 @@
 //! Decides about messages that the new cluster holds and this directory has not copied.
 //!
-//! A topic that is marked as the copy of its original comes from a migration whose directory is
-//! gone, and is adopted. Any other suggests that the two clusters are swapped.
+//! A topic that ends with messages of its original comes from a migration whose directory is gone,
+//! and is adopted. Any other suggests that the two clusters are swapped. Equal messages do not show
+//! which side is the copy, so a mark or the age of the topics must do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,6 @@ use crate::iggy_client::admin::{
 };
 use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::ops::clusters::{MirrorClusters, with_clusters};
-use crate::ops::cutover::summary::few;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::rebuild::lookup::{self, LookupAnswer, LookupRequest};
 use crate::ops::rebuild::rewrite;
@@ -23,6 +23,8 @@ use crate::ops::state::forget;
 use crate::ops::verify::{self, SavedEntries};
 use crate::os::clock::wall;
 use crate::statefile::{FeedState, LastMessage};
+
+type ListedTopics = BTreeMap<TopicName, TopicInfo>;
 
 #[derive(Default)]
 pub(super) struct OccupiedTopics {
@@ -43,8 +45,10 @@ impl OccupiedTopics {
         let originals = originals?;
         let by_copy = BTreeMap::from_iter(mirror.topics.iter().map(|it| (&it.downstream, it)));
         let appends = mirror.on_nonempty_destination == OnNonemptyDestination::Append;
+        let copies = copies?;
+        let is_direction_plausible = !saved.is_empty() || is_older(mirror, &originals, &copies);
         let mut found = OccupiedTopics::default();
-        for (name, copy) in copies?.into_iter().filter(|(_, copy)| copy.messages_count > 0) {
+        for (name, copy) in copies.into_iter().filter(|(_, copy)| copy.messages_count > 0) {
             let Some(&topic) = by_copy.get(&name) else {
                 let held = originals.get(&name).map_or(0, |it| it.messages_count);
                 found
@@ -59,6 +63,7 @@ impl OccupiedTopics {
             let origins = mark::origins(groups.iter().map(|it| &*it.name));
             let is_copy = up.topic(&topic.upstream).await?.is_some_and(|original| {
                 origins.iter().any(|it| it.is(&topic.upstream, original.created_at))
+                    || (origins.is_empty() && is_direction_plausible)
             });
             found.unsaved.push(topic.clone());
             found.foreign.extend((!is_copy).then_some(name));
@@ -67,10 +72,17 @@ impl OccupiedTopics {
     }
 }
 
+/// Whether the oldest original was created before the oldest copy. The two clusters' clocks may
+/// differ, which matters least for these topics. Those of Iggy 0.8 always count as older.
+fn is_older(mirror: &MirrorPlan, originals: &ListedTopics, copies: &ListedTopics) -> bool {
+    let topics = mirror.topics.iter();
+    let original = topics.clone().filter_map(|it| originals.get(&it.upstream));
+    let copy = topics.filter_map(|it| copies.get(&it.downstream));
+    original.map(|it| it.created_at).min() <= copy.map(|it| it.created_at).min()
+}
+
 /// The topics that the user may list.
-async fn listed_topics(
-    cluster: &AdminClient,
-) -> Result<BTreeMap<TopicName, TopicInfo>, AdminError> {
+async fn listed_topics(cluster: &AdminClient) -> Result<ListedTopics, AdminError> {
     let Ok(Reply::Streams(streams)) = or_refusal(cluster.call(&Request::Streams).await)? else {
         return Ok(BTreeMap::new());
     };
@@ -84,47 +96,57 @@ async fn listed_topics(
     Ok(lists.await?.into_iter().flatten().collect())
 }
 
-/// Saves the positions at which the copies of these topics end, or fails without saving any.
-pub(super) fn adopt(config: &Config, topics: &[TopicPlan]) -> Result<(), CommandFailure> {
-    let source = &MirrorPlan { topics: topics.to_vec(), ..directory::mirror(config)?.clone() };
-    let accept = &BTreeMap::new();
-    let wanted =
-        LookupRequest { source, selection: None, accept, saved: &[], skips_new: true, quiet: true };
-    let mut found = Vec::new();
-    let mut unmatched = BTreeSet::new();
-    for looked in lookup::look_up(config, wanted).map_err(|why| (Exit::Peer, why))? {
-        let LookupAnswer::Searched(searched) = looked.answer else { continue };
-        let (end, place, fingerprint) = match searched.verdict {
-            Verdict::Found { end, place, last, .. } => (end, place, Some(last)),
-            Verdict::Refused(Refusal::TooFew { end, place }) => (end, place, None),
-            Verdict::Refused(Refusal::NoAnswer { why, .. }) => return Err((Exit::Peer, why)),
-            Verdict::Empty => continue,
-            _ => {
-                unmatched.insert(topics[looked.topic].downstream.to_string());
-                continue;
-            }
+/// Where the copies of some topics end.
+pub(super) struct CopyEnds {
+    pub entries: Vec<FeedState>,
+    /// The topics whose last messages have no single place in their originals.
+    pub unmatched: BTreeSet<String>,
+}
+
+impl CopyEnds {
+    pub fn find(config: &Config, topics: &[TopicPlan]) -> Result<CopyEnds, CommandFailure> {
+        let source = &MirrorPlan { topics: topics.to_vec(), ..directory::mirror(config)?.clone() };
+        let accept = &BTreeMap::new();
+        let wanted = LookupRequest {
+            source,
+            selection: None,
+            accept,
+            saved: &[],
+            skips_new: true,
+            quiet: true,
         };
-        let mut entry = searched.identity.next_epoch(None);
-        let offset = place.offset;
-        entry.position = offset + 1;
-        let matched = entry.position - place.from;
-        entry.deltas = OffsetMap::starting(place.from, end - matched).pieces().to_vec();
-        entry.last = fingerprint.map(|fingerprint| LastMessage { offset, fingerprint });
-        found.push((entry, end));
+        let mut found = Vec::new();
+        let mut unmatched = BTreeSet::new();
+        for looked in lookup::look_up(config, wanted).map_err(|why| (Exit::Peer, why))? {
+            let LookupAnswer::Searched(searched) = looked.answer else { continue };
+            let (end, place, fingerprint) = match searched.verdict {
+                Verdict::Found { end, place, last, .. } => (end, place, Some(last)),
+                Verdict::Refused(Refusal::TooFew { end, place }) => (end, place, None),
+                Verdict::Refused(Refusal::NoAnswer { why, .. }) => return Err((Exit::Peer, why)),
+                Verdict::Empty => continue,
+                _ => {
+                    unmatched.insert(topics[looked.topic].downstream.to_string());
+                    continue;
+                }
+            };
+            let mut entry = searched.identity.next_epoch(None);
+            let offset = place.offset;
+            entry.position = offset + 1;
+            let matched = entry.position - place.from;
+            entry.deltas = OffsetMap::starting(place.from, end - matched).pieces().to_vec();
+            entry.last = fingerprint.map(|fingerprint| LastMessage { offset, fingerprint });
+            found.push((entry, end));
+        }
+        Ok(CopyEnds { entries: extend_maps(config, source, found)?, unmatched })
     }
-    if !unmatched.is_empty() {
-        let why = format!(
-            "the new cluster's last messages cannot be placed in the old one ({}); check whether \
-             --from and --to are swapped, leave these topics out with --exclude, or name an empty \
-             cluster in --to",
-            few(&Vec::from_iter(unmatched))
-        );
-        return Err((Exit::Findings, why));
-    }
-    let entries = extend_maps(config, source, found)?;
+}
+
+/// Saves the positions of copies that this directory has not begun.
+pub(super) fn adopt(config: &Config, entries: &[FeedState]) -> Result<(), CommandFailure> {
+    let key = &directory::mirror(config)?.key;
     let (files, _) = verify::read_state(config, SOURCE)?;
     // The daemon moves the entries to their shards.
-    let states = rewrite(&source.key, &files.of(SOURCE), &[], entries, |_| 0, wall().0);
+    let states = rewrite(key, &files.of(SOURCE), &[], entries.to_vec(), |_| 0, wall().0);
     forget::write(&config.daemon.state_dir, &states).map_err(|why| (Exit::State, why))
 }
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::MigrationRequest;
 use super::directory::{self, SOURCE};
-use super::occupied::OccupiedTopics;
+use super::occupied::{CopyEnds, OccupiedTopics};
 use super::users::{Passwords, UserSurvey};
+use super::{MigrationDisplay, MigrationRequest};
 use crate::config::{Config, TopicPlan};
 use crate::control::mirror::offsets::{Report, Rules};
 use crate::control::mirror::readiness::Mode;
@@ -22,7 +22,7 @@ use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::finding::{Class, Finding};
 use crate::ops::verify::SavedEntries;
 use crate::ops::{readiness, statedir, verify};
-use crate::statefile::StateFiles;
+use crate::statefile::{FeedState, StateFiles};
 use crate::status::readiness::{ConcernKind, CutoverReadiness};
 
 const SWAPPED: &str = "check whether --from and --to are swapped";
@@ -78,7 +78,8 @@ impl MigrationPreview {
         let asked = connections.run(async |both| {
             let inventory = UpstreamInventory::read(config, mirror, both, &saved, &files).await?;
             let occupied = OccupiedTopics::find(&plan.selected.plan, both, &saved).await?;
-            let (old, new) = (both.up.dialect().await?, both.down.dialect().await?);
+            let old = both.up.dialect().await?;
+            let new = both.down.dialect().await?;
             Ok::<_, AdminError>((inventory.unmatched, occupied, old, new))
         });
         let (unmatched, occupied, old, new) = asked.map_err(|it| (Exit::Peer, it.to_string()))?;
@@ -123,6 +124,31 @@ impl MigrationPreview {
             preview.differences = if is_cut_over { lasting(forecast) } else { forecast };
         }
         Ok(preview)
+    }
+
+    /// Returns the positions of the copies to adopt. If one of them turns out to be no copy, it
+    /// adds a refusal instead.
+    pub(super) fn find_copy_ends(
+        &mut self,
+        config: &Config,
+        display: &mut dyn MigrationDisplay,
+    ) -> Result<Vec<FeedState>, CommandFailure> {
+        if self.refusals.is_empty() && !self.to_adopt.is_empty() {
+            display.show_step("finding the ends of the copies that the new cluster already has");
+            let ends = CopyEnds::find(config, &self.to_adopt)?;
+            if ends.unmatched.is_empty() {
+                return Ok(ends.entries);
+            }
+            self.differences = CutoverReadiness::default();
+            self.refusals.push(format!(
+                "the cluster of --to holds messages that the one of --from lacks ({}); {SWAPPED}.\n\
+                 If they are not, leave these topics out with --exclude, or name an empty cluster \
+                 in --to.",
+                few(&Vec::from_iter(ends.unmatched))
+            ));
+        }
+        self.to_adopt.clear();
+        Ok(Vec::new())
     }
 
     /// Compares the clusters, and moves no consumer offset.

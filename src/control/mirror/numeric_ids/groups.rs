@@ -2,7 +2,8 @@
 //!
 //! A topic numbers its groups consecutively and never reuses an id, so each mark and each receipt
 //! uses one up for good. The groups of clients are therefore created first. One that appears
-//! upstream later can get its id only if the copy has not counted that far.
+//! upstream later can get its id only if the copy has not counted that far, which is why a
+//! migration writes neither marks nor receipts.
 
 use super::{MAX_PLACEHOLDERS, change_all, placeholder, unless_refused};
 use crate::batch::TopicName;

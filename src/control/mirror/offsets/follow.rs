@@ -171,9 +171,9 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     ) -> Result<Offsets, PassInterruption> {
         // A standalone consumer is looked for in every topic, and reads few of them.
         let is_unused = !matches!(self.report.consumer, Consumer::Group(_))
-            && self.receipts.is_empty()
             && compared.iter().all(|(wanted, _)| wanted.offset.is_none());
-        if self.is_orphan || is_unused {
+        let needs_none = is_unused || self.pass.rules.spares_group_ids;
+        if self.is_orphan || (needs_none && self.receipts.is_empty()) {
             return Ok(Offsets::new());
         }
         let entries = compared.iter().map(|(wanted, stored)| {

@@ -52,6 +52,8 @@ pub(crate) struct Rules {
     pub follows: bool,
     /// The copies advance during the pass, so it waits briefly for one that a consumer has passed.
     pub awaits_copies: bool,
+    /// It gives no first receipt to the offsets that it stores, because that uses up a group id.
+    pub spares_group_ids: bool,
     /// The names of the consumers that may be ahead, and stay so.
     pub kept: Vec<String>,
     pub standalone: Vec<Consumer>,

@@ -178,6 +178,7 @@ impl Checks {
             has_feeds: !topic.added.is_empty(),
             is_reversed,
             is_foreign: foreign > 0 && foreign == upstream.partitions.len(),
+            wants_mark: self.plan.mark_copies || !topic.name.is_one(),
         };
         match topic.checks.loop_guard.poll(facts) {
             LoopGuardDecision::Ask(step) => CheckOutcome::Ask(ProvisionStep::LoopGuard(step)),

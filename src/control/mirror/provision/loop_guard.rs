@@ -1,5 +1,5 @@
 //! The loop guard keeps a topic from being copied back to where its messages came from. It relies
-//! on the [marks](super::mark) that every mirror puts on its copies.
+//! on the [marks](super::mark) that a mirror puts on its copies.
 //!
 //! ```text
 //! read upstream's marks ─▶ destination found ─▶ read its marks ─▶ add one ─▶ read upstream's again
@@ -10,6 +10,9 @@
 //! that sees such a mark before it has feeds removes its own and tries again later, so that one of
 //! the two runs. Marks that appear later are read when the upstream topic grows, because an idle
 //! topic cannot feed a loop.
+//!
+//! A mirror with `mark_copies = false` still heeds the marks of others. It also marks a renamed
+//! copy, which its own pattern could match.
 //!
 //! If a server refuses to list or create consumer groups, a listed topic is copied with a warning,
 //! and a topic that matches a pattern waits.
@@ -73,6 +76,7 @@ pub(super) struct TopicFacts<'a> {
     pub is_reversed: bool,
     /// No feed will send, because every destination partition holds another writer's messages.
     pub is_foreign: bool,
+    pub wants_mark: bool,
 }
 
 /// One topic's knowledge of the marks on both sides.
@@ -155,7 +159,7 @@ impl LoopGuard {
                 LoopGuardDecision::Echo(origin)
             }
             (None, _) if facts.destination.is_none() => LoopGuardDecision::Pass,
-            (None, Some(_)) if facts.is_foreign => LoopGuardDecision::Pass,
+            (None, Some(_)) if facts.is_foreign || !facts.wants_mark => LoopGuardDecision::Pass,
             (origin, _) if self.is_read_only => {
                 origin.map_or(LoopGuardDecision::Pass, LoopGuardDecision::Echo)
             }
