@@ -183,6 +183,11 @@ impl PathController {
         }
     }
 
+    /// The highest rate in bytes per second, if TCP's own round trip shows a short path.
+    pub(super) fn nearby_rate(&self) -> Option<f64> {
+        self.round_trip.is_near.then(|| self.rate.get())
+    }
+
     fn round_trip_secs(&self) -> f64 {
         self.round_trip.if_long().unwrap_or(SHORT_PATH_ROUND_TRIP)
     }

@@ -17,6 +17,9 @@ const REPLY_OVERHEAD: u64 = 528;
 /// [`InFlightWindow`] shares its budget among feeds. The reader keeps its own queue of polls, so
 /// they all count as a single feed.
 const ONLY_FEED: FeedId = FeedId(0);
+/// [`PacedLanes::least_poll_bytes`] is what the path delivers in this time, up to this size.
+const FLOOR_SECONDS: f64 = 1.0;
+const MAX_FLOOR_BYTES: u64 = 2 << 20;
 
 #[derive(Debug)]
 pub(crate) struct PacedLanes {
@@ -45,6 +48,16 @@ impl PacedLanes {
     /// How many bytes one poll should ask for, if the reader could make `side_by_side` at once.
     pub fn poll_bytes(&mut self, side_by_side: usize) -> u64 {
         self.window.max_request_bytes(side_by_side.min(self.lane_count() * POLLS_PER_CONNECTION))
+    }
+
+    /// The size below which a reader of a whole log should not make its polls, whatever the budget.
+    ///
+    /// A slow server nearby looks like a long path, but takes much the same time for a poll of any
+    /// size. Smaller polls would lower its rate, and that would shrink them again. The floor follows
+    /// the rate because a proxy nearby may hide a thin link.
+    pub fn least_poll_bytes(&self) -> u64 {
+        let rate = self.controller.nearby_rate().unwrap_or(0.0);
+        MAX_FLOOR_BYTES.min((rate * FLOOR_SECONDS) as u64)
     }
 
     /// Whether the budget has room for a reply with this many bytes of messages. If not, it may
@@ -84,10 +97,11 @@ impl PacedLanes {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
     use std::time::Duration;
 
     use super::*;
-    use crate::pacing::Grant;
+    use crate::pacing::{Grant, TcpRoundTrip};
     use crate::time::UnixMicros;
 
     const NOW: Now = Now { mono: Millis(0), wall: UnixMicros(0) };
@@ -119,6 +133,42 @@ mod tests {
             });
             assert_eq!(Vec::from_iter(used), expected);
         }
+    }
+
+    /// Reads for a minute from a server that answers one poll at a time, and needs `millis` for the
+    /// bytes of each. Returns the mean size of a poll.
+    fn mean_poll_bytes(tcp_round_trip: Duration, millis: impl Fn(u64) -> u64) -> u64 {
+        let at = |millis| Now { mono: Millis(millis), wall: UnixMicros(millis * 1000) };
+        let tcp_round_trip =
+            Some(TcpRoundTrip { smoothed: tcp_round_trip, minimum: tcp_round_trip });
+        let mut lanes = PacedLanes::new(8);
+        let mut replies = VecDeque::new();
+        let mut sizes = Vec::new();
+        for now in 0..60_000 {
+            if let Some((_, number)) = replies.pop_front_if(|(due, _)| *due <= now) {
+                let delivery = Delivery { tcp_round_trip, ..Delivery::default() };
+                lanes.end_poll(at(now), number, Some(delivery));
+            }
+            let bytes = lanes.poll_bytes(usize::MAX).max(lanes.least_poll_bytes()).min(4 << 20);
+            if lanes.has_room(at(now), bytes) {
+                lanes.begin_poll(at(now), now, bytes);
+                let start = replies.back().map_or(now, |(due, _)| *due);
+                replies.push_back((start + millis(bytes), now));
+                sizes.push(bytes);
+            }
+        }
+        sizes.iter().sum::<u64>() / sizes.len() as u64
+    }
+
+    #[test]
+    fn polls_stay_large_for_a_slow_server_nearby_but_not_for_a_thin_link_behind_a_proxy() {
+        let near = Duration::from_micros(100);
+        for millis in [30, 100, 400] {
+            let mean = mean_poll_bytes(near, |_| millis);
+            assert!(mean > 1 << 20, "{mean} bytes at {millis} ms");
+        }
+        let mean = mean_poll_bytes(near, |bytes| bytes / 100);
+        assert!(mean < 150_000, "{mean} bytes at 100 kB/s");
     }
 
     #[test]

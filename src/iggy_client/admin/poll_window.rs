@@ -54,7 +54,7 @@ impl PollWindow {
     pub fn poll_bytes(&self) -> u64 {
         let mut lanes = self.lanes.borrow_mut();
         let most = if lanes.is_path_long() { MAX_POLL_BYTES } else { MAX_NEARBY_POLL_BYTES };
-        lanes.poll_bytes(usize::MAX).min(most)
+        lanes.poll_bytes(usize::MAX).max(lanes.least_poll_bytes()).min(most)
     }
 
     /// Waits until the budget has room for a reply with this many bytes of messages.
