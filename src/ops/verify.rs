@@ -37,6 +37,9 @@ use crate::statefile::{FeedState, StateFiles};
 /// The most comparisons of one partition whose offset map keeps changing.
 const ROUNDS: usize = 3;
 
+const UNREADABLE_LEDGERS: &str = "the saved counts of upstream's messages cannot be read, so it is \
+     unknown whether some were lost before their copy; use the release that has saved them";
+
 /// Numbers of messages, by topic and partition.
 type Backlogs = BTreeMap<(TopicPlan, u32), u64>;
 
@@ -154,9 +157,10 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let mut backlogs = owed_backlogs(&files, &source.key, &saved);
-    backlogs.retain(|(topic, _), _| all.contains(topic) && is_wanted(&topic.upstream));
     let mut problems = Vec::new();
+    let is_selected = |topic: &TopicPlan| all.contains(topic) && is_wanted(&topic.upstream);
+    let backlogs = owed_backlogs(&files, &source.key, &saved, is_selected);
+    problems.extend(backlogs.is_none().then(|| (Exit::State, UNREADABLE_LEDGERS.to_owned())));
     let mut copies = 0;
     let mut refused_messages = 0;
     match topics::discover(config, source, clusters).await {
@@ -199,7 +203,7 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         problems.push((Exit::State, problem));
     }
     let outcomes = compare_topics(reader, &topics, saved).await;
-    let doubted_messages = count_doubted(backlogs, &outcomes);
+    let doubted_messages = backlogs.map_or(0, |it| count_doubted(it, &outcomes));
     let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
     problems.extend(unknown.map(|it| {
         let from = &source.from.key;
@@ -217,17 +221,31 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     })
 }
 
-/// How many messages the saved ledger of each partition still owes.
-fn owed_backlogs(files: &StateFiles, key: &str, saved: &SavedEntries) -> Backlogs {
-    let logs = SavedAcks::read(files, key).unwrap_or_default();
+/// How many messages the saved ledger of each partition still owes, unless one cannot be read.
+fn owed_backlogs(
+    files: &StateFiles,
+    key: &str,
+    saved: &SavedEntries,
+    is_selected: impl Fn(&TopicPlan) -> bool,
+) -> Option<Backlogs> {
+    let logs = SavedAcks::read_all(files, key)?;
     let control = files.control(key);
-    let copied = saved.iter().filter(|(topic, _)| control.retired_at(&topic.upstream).is_none());
-    let entries = copied.flat_map(|(topic, entries)| entries.values().map(move |it| (topic, it)));
-    let backlogs = entries.filter_map(|(topic, entry)| {
-        let end = Ledger::owed_end(entry, &logs.log_of(entry))?;
-        Some(((topic.clone(), entry.partition), end - entry.position))
-    });
-    backlogs.collect()
+    let mut backlogs = Backlogs::new();
+    for (topic, entries) in saved {
+        if !is_selected(topic) || control.retired_at(&topic.upstream).is_some() {
+            continue;
+        }
+        for entry in entries.values() {
+            let log = logs.log_of(entry);
+            if !log.ledger.is_empty() && Ledger::decode(&log.ledger).is_none() {
+                return None;
+            }
+            if let Some(end) = Ledger::owed_end(entry, &log) {
+                backlogs.insert((topic.clone(), entry.partition), end - entry.position);
+            }
+        }
+    }
+    Some(backlogs)
 }
 
 /// The part of these backlogs that upstream has not shown to the comparison.

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -125,6 +126,33 @@ pub(crate) struct SavedLog {
     pub ledger: Vec<u8>,
 }
 
+/// Decodes the lists of an entry one after another. An entry may end after any of them.
+struct KeyedLists<'a> {
+    rest: &'a [u8],
+    has_failed: bool,
+}
+
+impl KeyedLists<'_> {
+    /// The next list. It is empty after the end of the entry, and from an error on.
+    fn take<T: DeserializeOwned>(&mut self) -> Vec<(u64, T)> {
+        let bytes = std::mem::take(&mut self.rest);
+        let Ok((list, rest)) = postcard::take_from_bytes(bytes) else {
+            self.has_failed |= !bytes.is_empty();
+            return Vec::new();
+        };
+        self.rest = rest;
+        list
+    }
+}
+
+fn opaque_entries<'a>(
+    files: &'a StateFiles,
+    source: &'a str,
+) -> impl Iterator<Item = &'a OpaqueState> {
+    let of_source = files.usable().filter(move |file| *file.source == *source);
+    of_source.flat_map(|file| &file.opaque_entries)
+}
+
 /// The acks and the logs in a source's state files, by [`entry_key`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SavedAcks {
@@ -136,30 +164,36 @@ impl SavedAcks {
     /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have
     /// neither acks nor logs.
     pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
-        let of_source = files.usable().filter(|file| *file.source == *source);
-        SavedAcks::of_entries(of_source.flat_map(|file| &file.opaque_entries))
+        SavedAcks::of_entries(opaque_entries(files, source))
+    }
+
+    /// Like [`SavedAcks::read`], but returns `None` only if something cannot be decoded.
+    pub(crate) fn read_all(files: &StateFiles, source: &str) -> Option<SavedAcks> {
+        let (saved, is_complete) = SavedAcks::decode(opaque_entries(files, source));
+        is_complete.then_some(saved)
     }
 
     /// The acks among these entries of state files, unless there are none.
     pub fn of_entries<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> Option<SavedAcks> {
+        let (saved, _) = SavedAcks::decode(entries);
+        Some(saved).filter(|it| !it.acks.is_empty() || !it.logs.is_empty())
+    }
+
+    /// Returns all that can be decoded, and whether that is everything.
+    fn decode<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> (SavedAcks, bool) {
         let entries = entries.into_iter().filter(|entry| entry.checkpoint.is_mirror_acks());
         let mut acks = BTreeMap::new();
         let mut logs = BTreeMap::<u64, SavedLog>::new();
+        let mut is_complete = true;
         for entry in entries {
-            let bytes = &entry.checkpoint.bytes;
-            let Ok((lists, rest)) = postcard::take_from_bytes::<Vec<(u64, BalancedAcks)>>(bytes)
-            else {
-                continue;
-            };
-            acks.extend(lists);
-            let (ends, rest): (Vec<(u64, u64)>, _) =
-                postcard::take_from_bytes(rest).unwrap_or_default();
+            let mut lists = KeyedLists { rest: &entry.checkpoint.bytes, has_failed: false };
+            acks.extend(lists.take::<BalancedAcks>());
+            let ends = lists.take::<u64>();
             // Releases up to 0.7.0 saved only the first message of a backlog as its witness.
-            let (heads, rest): (Vec<(u64, KnownMessage)>, _) =
-                postcard::take_from_bytes(rest).unwrap_or_default();
-            let (witnesses, rest): (Vec<(u64, Witness)>, _) =
-                postcard::take_from_bytes(rest).unwrap_or_default();
-            let ledgers: Vec<(u64, Vec<u8>)> = postcard::from_bytes(rest).unwrap_or_default();
+            let heads = lists.take::<KnownMessage>();
+            let witnesses = lists.take::<Witness>();
+            let ledgers = lists.take::<Vec<u8>>();
+            is_complete &= !lists.has_failed;
             for (key, ledger) in ledgers {
                 logs.entry(key).or_default().ledger = ledger;
             }
@@ -173,8 +207,7 @@ impl SavedAcks {
                 logs.entry(key).or_default().witness = witness;
             }
         }
-        let is_empty = acks.is_empty() && logs.is_empty();
-        (!is_empty).then(|| SavedAcks { acks: Arc::new(acks), logs: Arc::new(logs) })
+        (SavedAcks { acks: Arc::new(acks), logs: Arc::new(logs) }, is_complete)
     }
 
     /// The acks that were saved together with `entry`.

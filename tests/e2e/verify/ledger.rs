@@ -1,8 +1,12 @@
 //! Status, `cutover` and `failback` claim no more than upstream has shown.
 
+use std::path::Path;
+
 use serde_json::Value;
 use tidegate::batch::TopicName;
 use tidegate::loopback::Crash;
+use tidegate::statefile::format::HEADER_LEN;
+use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::deleted::{CUTOVER, FAILBACK, write};
 use super::rig::{LIMIT, Rig};
@@ -170,6 +174,26 @@ fn a_verification_is_not_complete_while_a_seen_backlog_is_missing_upstream() {
 
     rig.says(&["verify"], 0, &["500 seen by the mirror and missing upstream"]);
     assert_eq!(rig.json(&["verify"], 0)["complete"], false);
+
+    for file in rig.home.state_dir().read_dir().expect("the directory") {
+        spoil_last_ledger(&file.expect("an entry").path());
+    }
+    rig.says(&["verify"], 3, &["counts of upstream's messages cannot be read"]);
+    assert_eq!(rig.json(&["verify"], 3)["complete"], false);
+}
+
+/// If this is a state file with ledgers, makes the last one unreadable and renews the checksums.
+fn spoil_last_ledger(file: &Path) {
+    let Ok(mut bytes) = std::fs::read(file) else { return };
+    let after = b"the latest acks";
+    let Some(end) = bytes.windows(after.len()).position(|it| it == after) else { return };
+    bytes[end - 16..end].fill(0xff);
+    let body_len = u64::from_le_bytes(bytes[16..24].try_into().expect("8 bytes")) as usize;
+    let of_body = XxHash3_128::oneshot(&bytes[HEADER_LEN..][..body_len]);
+    bytes[32..48].copy_from_slice(&of_body.to_le_bytes());
+    let of_header = XxHash3_64::oneshot(&bytes[..56]);
+    bytes[56..HEADER_LEN].copy_from_slice(&of_header.to_le_bytes());
+    std::fs::write(file, bytes).expect("the file");
 }
 
 #[test]
