@@ -27,7 +27,7 @@ use super::state::saved::SavedState;
 use super::{old_copies, topics};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan};
-use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::ingest::iggy::ledger::Ledger;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
@@ -182,12 +182,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
             let refused: Vec<_> =
                 found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
             problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
-            let counts = try_side_by_side(&refused, async |refusal| {
-                let info = clusters.up.topic(&refusal.upstream).await?;
-                Ok(info.map_or(0, |info| info.messages_count))
-            });
-            match counts.await {
-                Ok(counts) => refused_messages = counts.into_iter().sum(),
+            match count_messages(&clusters.up, &refused).await {
+                Ok(count) => refused_messages = count,
                 Err(why) => problems.push((Exit::Peer, why.to_string())),
             }
         }
@@ -219,6 +215,14 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         doubted_messages,
         sole_nodes: vec![],
     })
+}
+
+/// How many messages upstream holds in the `refused` topics.
+async fn count_messages(up: &AdminClient, refused: &[&topics::Refusal]) -> Result<u64, AdminError> {
+    let counts = try_side_by_side(refused, async |refusal| {
+        Ok(up.topic(&refusal.upstream).await?.map_or(0, |info| info.messages_count))
+    });
+    Ok(counts.await?.into_iter().sum())
 }
 
 /// How many messages the saved ledger of each partition still owes, unless one cannot be read.

@@ -53,8 +53,8 @@ impl PacedLanes {
     /// The size below which a reader of a whole log should not make its polls, whatever the budget.
     ///
     /// A slow server nearby looks like a long path, but takes much the same time for a poll of any
-    /// size. Smaller polls would lower its rate, and that would shrink them again. The floor follows
-    /// the rate because a proxy nearby may hide a thin link.
+    /// size. Smaller polls would lower its rate, and that would shrink them again. The floor
+    /// follows the rate because a proxy nearby may hide a thin link.
     pub fn least_poll_bytes(&self) -> u64 {
         let rate = self.controller.nearby_rate().unwrap_or(0.0);
         MAX_FLOOR_BYTES.min((rate * FLOOR_SECONDS) as u64)

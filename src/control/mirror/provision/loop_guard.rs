@@ -11,9 +11,6 @@
 //! the two runs. Marks that appear later are read when the upstream topic grows, because an idle
 //! topic cannot feed a loop.
 //!
-//! A mirror with `mark_copies = false` still heeds the marks of others. It also marks a renamed
-//! copy, which its own pattern could match.
-//!
 //! If a server refuses to list or create consumer groups, a listed topic is copied with a warning,
 //! and a topic that matches a pattern waits.
 
@@ -76,6 +73,8 @@ pub(super) struct TopicFacts<'a> {
     pub is_reversed: bool,
     /// No feed will send, because every destination partition holds another writer's messages.
     pub is_foreign: bool,
+    /// Without `mark_copies`, only a renamed copy is marked, because a pattern could match it and
+    /// copy it again. The marks of other mirrors count in any case.
     pub wants_mark: bool,
 }
 
