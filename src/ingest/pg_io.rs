@@ -12,6 +12,8 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
 use crate::pg_wire::{Notice, ServerError};
 
+/// The most queries about tables that are outstanding on one connection.
+pub(crate) const QUERIES_AT_ONCE: usize = 32;
 /// The bit that marks the third slot of a feed.
 const THIRD: u32 = 1 << 31;
 
@@ -63,8 +65,9 @@ pub enum PgCommand {
     /// After [`PgEvent::TooLarge`]: discard that message → [`PgEvent::Skipped`].
     Skip,
     /// In a copy: whole messages to send, in order, whether or not anything is read. Outside one:
-    /// an extended query → [`PgEvent::Answer`]. If it executes a named portal, no other query may
-    /// be outstanding, and its description and rows come first, as in a copy, against grants.
+    /// one extended query → [`PgEvent::Answer`]. If it executes a named portal, its description and
+    /// rows come first, as in a copy, against grants. These may be given once all earlier queries
+    /// are answered.
     Write(Vec<u8>),
     /// From now on a granted read that brings no byte for this long ends the connection as
     /// [`PgConnError::Silent`]; `None` waits for ever.

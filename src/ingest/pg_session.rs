@@ -64,6 +64,11 @@ impl<P: PartialEq> Session<P> {
         self.queries.front()
     }
 
+    /// The purposes of all queries without an answer, oldest first.
+    pub fn unanswered(&self) -> impl ExactSizeIterator<Item = &P> {
+        self.queries.iter()
+    }
+
     /// The purpose of the query that was just answered.
     pub fn answered(&mut self) -> Option<P> {
         self.queries.pop_front()

@@ -57,6 +57,11 @@ impl Pooler {
         Some(Pooler { process, guard, port, _dir: dir })
     }
 
+    /// Where it listens.
+    pub fn address(&self) -> String {
+        self.port.address().to_string()
+    }
+
     /// The superuser's connection string through it.
     pub fn url(&self) -> String {
         format!("postgresql://postgres@{}/postgres", self.port.address())

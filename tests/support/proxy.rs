@@ -1,6 +1,7 @@
 //! A TCP proxy that can stop forwarding without closing anything, swallow bytes, delay them, or
 //! cut every connection; what stops may be one direction alone.
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -37,7 +38,8 @@ struct Switches {
     ending: AtomicBool,
     sockets: Mutex<Vec<TcpStream>>,
     accepted: AtomicU64,
-    pieces_sent: AtomicU64,
+    /// For each connection, in the order in which they were accepted.
+    pieces_sent: Mutex<BTreeMap<u64, u64>>,
     reply_bytes: AtomicUsize,
     /// The connections with a lower number have their requests held.
     held_below: AtomicU64,
@@ -133,7 +135,13 @@ impl Proxy {
     /// The pieces that clients have sent. Under a delay, requests that are in flight together
     /// travel as one piece, so this counts round trips.
     pub fn pieces_sent(&self) -> u64 {
-        self.switches.pieces_sent.load(Ordering::Relaxed)
+        self.switches.pieces_sent.lock().expect("no panic").values().sum()
+    }
+
+    /// The same for the connection that was opened last.
+    pub fn pieces_of_latest_connection(&self) -> u64 {
+        let pieces = self.switches.pieces_sent.lock().expect("no panic");
+        pieces.last_key_value().map_or(0, |(_, count)| *count)
     }
 
     /// The bytes that the server has sent.
@@ -211,8 +219,9 @@ fn forward(
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(_) => break,
             };
-            switches.pieces_sent.fetch_add((toward == Toward::Server).into(), Ordering::Relaxed);
-            if toward == Toward::Client {
+            if toward == Toward::Server {
+                *switches.pieces_sent.lock().expect("no panic").entry(number).or_default() += 1;
+            } else {
                 switches.reply_bytes.fetch_add(length, Ordering::Relaxed);
             }
             if is_held() || !held.is_empty() {

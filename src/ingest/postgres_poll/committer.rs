@@ -48,7 +48,7 @@ impl Committer {
         self.session.close(cx);
     }
 
-    /// Sends the next statement, or reports the outcome. A source that `is_reading` will describe
+    /// Sends the next statements, or reports the outcome. A source that `is_reading` will describe
     /// its tables, and keeps this session open.
     pub fn advance(
         &mut self,
@@ -58,10 +58,10 @@ impl Committer {
         is_reading: bool,
     ) {
         let Some(round) = &mut self.round else { return };
-        if self.session.outstanding().is_some() {
-            return;
-        }
         while let Some(table) = tables.get(round.next_table) {
+            if self.session.unanswered().len() >= settings.requests_at_once() {
+                return;
+            }
             match (table.progress.committable(), &table.layout) {
                 (None, _) => {}
                 (Some(_), None) if is_reading && table.error.is_none() => return,
@@ -77,12 +77,14 @@ impl Committer {
                 }
                 (Some((versions, until)), Some(layout)) => {
                     let purpose = (round.next_table, until);
-                    round.next_table += 1;
                     let messages = sql::encode(layout, &sql::commit(layout, versions));
-                    return self.session.extended_query(cx, purpose, settings.extended(&messages));
+                    self.session.extended_query(cx, purpose, settings.extended(&messages));
                 }
             }
             round.next_table += 1;
+        }
+        if self.session.outstanding().is_some() {
+            return;
         }
         let failure = round.error.take();
         self.finish(cx, failure);

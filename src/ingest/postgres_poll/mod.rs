@@ -4,11 +4,12 @@
 //! [`tracking`] and the [`watermark`] say what is settled. A [`rewind`] moves the cursor back, as
 //! does the [`reuse`] of ids. The cursor outlasts an [`upgrade`] of the server.
 //!
-//! One session serves the tables in turn, one request at a time. A [`table`] decides its next
-//! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
-//! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them
-//! when they are no longer [`unacked`]. Each request carries its own [`settings`], and a page that
-//! meets back-pressure ends in a [`stall`]. A table with one of the [`risks`] is not read.
+//! One session serves the tables in turn. A *round* has one request each of several tables, which
+//! share a round trip. A [`table`] decides its next request from its [`catalog`] entry, its
+//! [`scan`] and its [`progress`], and writes it with [`sql`]. The [`encoder`] turns rows into
+//! messages. The [`committer`] deletes or marks them when they are no longer [`unacked`]. Each
+//! request carries its own [`settings`], and a page that meets back-pressure ends in a [`stall`].
+//! A table with one of the [`risks`] is not read.
 
 mod audit;
 pub(crate) mod catalog;
@@ -100,6 +101,8 @@ pub(crate) struct PostgresPoll {
     committer: Committer,
     /// The table that is asked first for the next request.
     next_table: usize,
+    /// The table with which the latest round began.
+    first_of_round: usize,
     is_started: bool,
     is_closed: bool,
     /// The condition that status shows.
@@ -142,6 +145,7 @@ impl PostgresPoll {
             stall: Stall::default(),
             committer: Committer::new(committing),
             next_table: 0,
+            first_of_round: 0,
             is_started: false,
             is_closed: false,
             reported: None,
@@ -150,46 +154,62 @@ impl PostgresPoll {
         })
     }
 
-    /// Sends the request of the next table that has one, if the session is free.
-    fn send_request(&mut self, cx: &mut SourceCtx<'_>) {
+    /// Sends the requests of the next tables that have one, if the session is free.
+    fn begin_round(&mut self, cx: &mut SourceCtx<'_>) {
         if !self.session.is_up() || self.session.outstanding().is_some() || self.stall.awaits_credit
         {
             return;
         }
         let count = self.tables.len();
         let first = self.next_table;
-        let used: usize = self.tables.iter().map(|table| table.progress.journal_len()).sum();
+        let mut used: usize = self.tables.iter().map(|table| table.progress.journal_len()).sum();
         for index in (0..count).map(|n| (first + n) % count) {
-            let table = &mut self.tables[index];
+            let journal_len = self.tables[index].progress.journal_len();
             // Journals that were saved with fewer tables can exceed their share.
-            let room = MAX_JOURNAL_BYTES.saturating_sub(used) + table.progress.journal_len();
-            let (purpose, messages) =
-                match table.poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count)) {
-                    None => continue,
-                    Some(TableRequest::Describe(sql)) => {
-                        self.next_table = index + 1;
-                        let query = self.settings.simple(&sql);
-                        return self.session.query(cx, PollQuery::Describe(index), query);
-                    }
-                    Some(TableRequest::Probe(_) | TableRequest::Page(_))
-                        if !self.check_columns(cx, index) =>
-                    {
-                        continue;
-                    }
-                    Some(TableRequest::Probe(_)) if !self.check_routing(cx, index) => continue,
-                    Some(TableRequest::Prepare(it)) => (PollQuery::Prepare(index), it),
-                    Some(TableRequest::Probe(it)) => (PollQuery::Probe(index), it),
-                    Some(TableRequest::Page(it)) => (PollQuery::Page(index), it),
-                    Some(TableRequest::Count(it)) => (PollQuery::Count(index), it),
-                    Some(TableRequest::Reuse(it)) => (PollQuery::Reuse(index), it),
-                    Some(TableRequest::Upgrade(it)) => (PollQuery::Upgrade(index), it),
-                };
-            self.session.extended_query(cx, purpose, self.settings.extended(&messages));
+            let room = MAX_JOURNAL_BYTES.saturating_sub(used) + journal_len;
+            let journal_limit = room.clamp(1, MAX_JOURNAL_BYTES / count);
+            let has_backlog = self.tables[index].has_backlog();
+            if !self.send_request(cx, index, journal_limit) {
+                continue;
+            }
+            used += journal_limit.saturating_sub(journal_len);
             self.next_table = index + 1;
-            return;
+            let sent = self.session.unanswered().len();
+            if sent == 1 {
+                self.first_of_round = index;
+            }
+            // The pages of a round share one limit on their wait, so it has only one full page.
+            if has_backlog || sent == self.settings.requests_at_once() {
+                return;
+            }
         }
         let due = self.tables.iter().map(|table| table.due_at).filter(|at| *at > cx.now.mono);
         due.min().into_iter().for_each(|at| cx.request(Action::Wake(at)));
+    }
+
+    /// Sends the next request of a table. Returns whether it had one.
+    fn send_request(&mut self, cx: &mut SourceCtx<'_>, index: usize, journal_limit: usize) -> bool {
+        let Some(request) = self.tables[index].poll_request(cx.now, journal_limit) else {
+            return false;
+        };
+        let (purpose, messages) = match request {
+            TableRequest::Describe(sql) => {
+                self.session.query(cx, PollQuery::Describe(index), self.settings.simple(&sql));
+                return true;
+            }
+            TableRequest::Probe(_) | TableRequest::Page(_) if !self.check_columns(cx, index) => {
+                return false;
+            }
+            TableRequest::Probe(_) if !self.check_routing(cx, index) => return false,
+            TableRequest::Prepare(it) => (PollQuery::Prepare(index), it),
+            TableRequest::Probe(it) => (PollQuery::Probe(index), it),
+            TableRequest::Page(it) => (PollQuery::Page(index), it),
+            TableRequest::Count(it) => (PollQuery::Count(index), it),
+            TableRequest::Reuse(it) => (PollQuery::Reuse(index), it),
+            TableRequest::Upgrade(it) => (PollQuery::Upgrade(index), it),
+        };
+        self.session.extended_query(cx, purpose, self.settings.extended(&messages));
+        true
     }
 
     /// Checks the names in the rules for columns. Returns whether this table may be read.
@@ -234,7 +254,11 @@ impl PostgresPoll {
 
     fn handle_answer(&mut self, cx: &mut SourceCtx<'_>, answer: Result<Vec<Rows>, ServerError>) {
         if self.paging().is_some() {
-            (self.buffer, self.stall) = Default::default();
+            self.buffer = ReadBuffer::default();
+            // The server may keep a later page open while the earlier ones wait.
+            if !self.session.unanswered().skip(1).any(|it| matches!(it, PollQuery::Page(_))) {
+                self.stall = Stall::default();
+            }
         }
         match (self.session.answered(), answer.map(settings::results)) {
             (None, _) => {}
@@ -291,8 +315,8 @@ impl PostgresPoll {
             }
             _ if self.session.is_closed() => {}
             PgEvent::Up(server) => {
+                self.session.query(cx, PollQuery::Settings, SessionSettings::query(&server));
                 self.session.handle_up(server);
-                self.session.query(cx, PollQuery::Settings, SessionSettings::QUERY.into());
             }
             PgEvent::Answer(answer) => self.handle_answer(cx, answer),
             PgEvent::Chunk(chunk) => self.buffer.handle_chunk(chunk),
@@ -322,6 +346,8 @@ impl PostgresPoll {
             Some(at) if at > cx.now.mono => cx.request(Action::Wake(at)),
             Some(_) => {
                 self.stall.give_up();
+                // Otherwise the same tables could use up the time of every round.
+                self.next_table = self.first_of_round + 1;
                 self.session.close(cx);
                 self.restart_tables();
             }
@@ -446,7 +472,7 @@ impl Source for PostgresPoll {
         }
         self.committer.advance(cx, (&self.plan, &self.settings), &self.tables, self.is_started);
         self.follow_destinations(cx);
-        self.send_request(cx);
+        self.begin_round(cx);
         Ok(())
     }
 
@@ -456,7 +482,7 @@ impl Source for PostgresPoll {
             self.watch_page(cx);
             self.session.dial(cx, &self.plan.postgres, false);
             let was_paging = self.paging().is_some();
-            self.send_request(cx);
+            self.begin_round(cx);
             // The credit for a page comes with the next turn.
             if self.paging().is_some() && !was_paging {
                 cx.request(Action::Wake(cx.now.mono));

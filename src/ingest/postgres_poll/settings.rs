@@ -7,8 +7,9 @@
 //! such SQL therefore collects its rows under the role's parameters, and switches to ours before
 //! the server converts the rows to text.
 
+use crate::ingest::pg_io::QUERIES_AT_ONCE;
 use crate::pg_wire::query::{self, Rows, quote_literal};
-use crate::pg_wire::startup::PINNED_SETTINGS;
+use crate::pg_wire::startup::{PINNED_SETTINGS, ServerInfo};
 use crate::pg_wire::{ServerError, money};
 
 /// Each statement of a probe needs its own snapshot, and a DELETE must skip a row that is updated
@@ -47,23 +48,39 @@ pub(super) fn search(name: &str) -> String {
     )
 }
 
-/// The statement that applies the settings on one server.
+/// How to send requests to one server.
 pub(crate) struct SessionSettings {
+    /// The statement that applies the settings.
     sql: String,
+    /// Whether no pooler stands between. A pooler's login names a process that does not exist.
+    is_direct: bool,
 }
 
 impl SessionSettings {
     /// The query that follows a login.
-    pub const QUERY: &str = money::HAS_TWO_DECIMALS;
+    pub fn query(server: &ServerInfo) -> String {
+        let pid = server.backend_pid;
+        let is_direct = format!("pg_catalog.pg_backend_pid() = {pid}");
+        format!("{} AS has_two_decimals, {is_direct} AS is_direct", money::HAS_TWO_DECIMALS)
+    }
 
-    /// Takes the answer to [`SessionSettings::QUERY`].
+    /// Takes the answer to [`SessionSettings::query`].
     pub fn new(answer: Result<Vec<Rows>, ServerError>) -> Result<SessionSettings, ServerError> {
-        let keeps_currency = match answer {
-            Ok(rows) => rows.iter().flat_map(|it| &it.rows).flatten().flatten().any(|it| it == "f"),
-            Err(error) if money::is_unusable_locale(&error) => false,
-            Err(error) => return Err(error),
+        let results = match answer {
+            Err(error) if money::is_unusable_locale(&error) => Vec::new(),
+            answer => answer?,
         };
-        Ok(SessionSettings::with_currency(keeps_currency))
+        let row = results.last().and_then(|result| result.rows.first());
+        let value = |column: usize| row?.get(column)?.as_deref();
+        let keeps_currency = value(0) == Some("f");
+        let is_direct = value(1) == Some("t");
+        Ok(SessionSettings { is_direct, ..SessionSettings::with_currency(keeps_currency) })
+    }
+
+    /// How many requests may be outstanding. PgBouncer gives a server to another client when it has
+    /// answered every complete request, even if a part of the next one has been passed on.
+    pub fn requests_at_once(&self) -> usize {
+        if self.is_direct { QUERIES_AT_ONCE } else { 1 }
     }
 
     fn with_currency(keeps_currency: bool) -> SessionSettings {
@@ -77,6 +94,7 @@ impl SessionSettings {
         let calls: Vec<String> = pinned.chain(OWN).chain(currency).map(set).collect();
         SessionSettings {
             sql: format!("SELECT WHERE pg_catalog.concat({}) IS NULL", calls.join(", ")),
+            is_direct: false,
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The total time for which one page may wait for credits.
+/// The total time for which the pages of one round may wait for credits.
 const LIMIT: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 5;
 

@@ -168,6 +168,11 @@ impl PolledTableState {
         self.upgrade = UpgradeCheck::NotNeeded;
     }
 
+    /// Whether the latest page has left rows unread.
+    pub fn has_backlog(&self) -> bool {
+        self.page.rows >= self.plan.batch_size || self.page.is_cut
+    }
+
     /// The next request, if one is due. `journal_limit`: the bytes that the journal may have.
     pub fn poll_request(&mut self, now: Now, journal_limit: usize) -> Option<TableRequest> {
         if now.mono < self.due_at {
@@ -196,8 +201,7 @@ impl PolledTableState {
         if self.pass.is_some() {
             let moves_floor = self.scan.is_settled() && !is_destructive;
             if moves_floor || journal_len < journal_limit && !self.unacked.is_blocked() {
-                let is_backlog = self.page.rows >= plan.batch_size || self.page.is_cut;
-                let by_index = is_backlog && sql::can_follow_index(plan, layout);
+                let by_index = self.has_backlog() && sql::can_follow_index(plan, layout);
                 self.page = OpenPage { moves_floor, journal_limit, ..OpenPage::default() };
                 self.blocked_since = None;
                 let range = (self.scan.cursor().or(floor), self.scan.target());

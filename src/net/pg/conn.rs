@@ -6,6 +6,7 @@
 //! noticed. Writes never wait for reads. [`PgEvent::Down`] is the last event.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -93,8 +94,9 @@ enum ReadGrant {
 #[derive(Default)]
 struct ProtocolState {
     phase: ProtocolPhase,
-    /// The unanswered queries, including the one that started the copy.
-    unanswered: usize,
+    /// The unanswered queries, including the one that started the copy. Each is given by the phase
+    /// in which its result is read.
+    unanswered: VecDeque<ProtocolPhase>,
     answered: u64,
     collector: Collector,
     /// The number of notices since the last other event. Those beyond [`MOST_NOTICES`] are dropped.
@@ -107,6 +109,18 @@ struct ProtocolState {
     silence: Option<Duration>,
     /// When the read began that is still waiting for its first byte.
     waiting_since: Option<Instant>,
+}
+
+impl ProtocolState {
+    /// Whether the server is answering queries, or waiting for one.
+    fn takes_queries(&self) -> bool {
+        matches!(self.phase, ProtocolPhase::Querying | ProtocolPhase::Fetching)
+    }
+
+    /// Enters the phase of the oldest unanswered query.
+    fn await_next_result(&mut self) {
+        self.phase = self.unanswered.front().copied().unwrap_or(ProtocolPhase::Querying);
+    }
 }
 
 /// What the reader needs before it can process the next message.
@@ -146,12 +160,12 @@ impl PgConn {
     /// See [`PgCommand::Query`].
     pub fn query(&self, sql: &str) {
         let mut state = self.shared.state.borrow_mut();
-        if state.phase != ProtocolPhase::Querying {
+        if !state.takes_queries() {
             drop(state);
             let why = "a query was issued during COPY or before the login".to_owned();
             return self.shared.fail(PgConnError::Protocol(why));
         }
-        state.unanswered += 1;
+        state.unanswered.push_back(ProtocolPhase::Querying);
         drop(state);
         self.shared.enqueue(&encode_query(sql));
     }
@@ -169,14 +183,14 @@ impl PgConn {
     /// See [`PgCommand::Write`].
     pub fn write(&self, bytes: &[u8]) {
         let mut state = self.shared.state.borrow_mut();
+        let mut phase_of_result = ProtocolPhase::Querying;
         for message in Messages::new(bytes) {
-            match (message, state.phase) {
-                ((b'c', _), _) => state.sent_copy_done = true,
-                ((b'E', [1..=u8::MAX, ..]), ProtocolPhase::Querying) => {
-                    state.phase = ProtocolPhase::Fetching
-                }
-                ((b'S', _), ProtocolPhase::Querying | ProtocolPhase::Fetching) => {
-                    state.unanswered += 1
+            match message {
+                (b'c', _) => state.sent_copy_done = true,
+                (b'E', [1..=u8::MAX, ..]) => phase_of_result = ProtocolPhase::Fetching,
+                (b'S', _) if state.takes_queries() => {
+                    state.unanswered.push_back(phase_of_result);
+                    state.await_next_result();
                 }
                 _ => {}
             }
@@ -368,7 +382,7 @@ impl PgConnState {
 
     fn handle_query_end(&self, end: QueryEnd) -> Result<(), PgConnError> {
         let mut state = self.state.borrow_mut();
-        if state.unanswered == 0 {
+        if state.unanswered.is_empty() {
             return Err(PgConnError::Protocol("a query result without a pending query".into()));
         }
         if end == QueryEnd::CopyBoth {
@@ -378,14 +392,14 @@ impl PgConnState {
             self.push(PgEvent::CopyStarted);
             return Ok(());
         }
-        state.unanswered -= 1;
+        state.unanswered.pop_front();
         state.answered += 1;
         state.notices = 0;
-        let phase = std::mem::replace(&mut state.phase, ProtocolPhase::Querying);
-        if phase == ProtocolPhase::Fetching {
+        if state.phase == ProtocolPhase::Fetching {
             state.grant = None;
         }
-        let was_copying = !matches!(phase, ProtocolPhase::Querying | ProtocolPhase::Fetching);
+        let was_copying = !state.takes_queries();
+        state.await_next_result();
         drop(state);
         self.push(match (was_copying, end) {
             (true, QueryEnd::Failed(error)) => PgEvent::CopyEnded(Some(error)),

@@ -6,6 +6,7 @@ mod bench;
 mod check;
 mod cursor;
 mod destructive;
+mod distance;
 mod exactly_once;
 mod late;
 mod risks;

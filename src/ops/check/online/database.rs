@@ -28,8 +28,6 @@ use crate::statefile::guarded::GuardedTable;
 
 /// The timeout of a query. All queries read only the catalog.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-/// The most queries about tables that are outstanding at once.
-const QUERIES_AT_ONCE: usize = 32;
 
 /// The server's result or error response.
 pub(super) type Answer = Result<Vec<Rows>, ServerError>;
@@ -166,15 +164,16 @@ pub(super) async fn ask_polled(plan: Arc<PollPlan>, resolver: Rc<Resolver>) -> D
 }
 
 async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding>, String> {
-    let settings =
-        SessionSettings::new(answer(link, PgCommand::Query(SessionSettings::QUERY.into())).await?);
+    let query = PgCommand::Query(SessionSettings::query(link.server()));
+    let settings = SessionSettings::new(answer(link, query).await?);
     let settings = settings.map_err(|error| error.to_string())?;
+    let at_once = settings.requests_at_once();
     let describe = |table| PgCommand::Query(settings.simple(&catalog::query(plan, table)));
-    let descriptions = answers(link, plan.tables.iter().map(describe)).await?;
+    let descriptions = answers(link, plan.tables.iter().map(describe), at_once).await?;
     let checks = plan.tables.iter().zip(descriptions);
     let checks = Vec::from_iter(checks.map(|(table, it)| TableCheck::new(plan, table, it)));
     let trials = checks.iter().flatten().map(|it| PgCommand::Write(settings.extended(&it.trial())));
-    let mut trials = answers(link, trials).await?.into_iter();
+    let mut trials = answers(link, trials, at_once).await?.into_iter();
     let mut findings = Vec::new();
     let mut tables = Vec::new();
     for (table, check) in plan.tables.iter().zip(checks) {
@@ -203,15 +202,16 @@ pub(super) async fn answer(link: &mut PgLink, query: PgCommand) -> Result<Answer
     next_answer(link).await
 }
 
-/// Like [`answer`] for several queries, which share their round trips.
+/// Like [`answer`] for several queries, of which `at_once` share a round trip.
 pub(super) async fn answers(
     link: &mut PgLink,
     mut queries: impl Iterator<Item = PgCommand>,
+    at_once: usize,
 ) -> Result<Vec<Answer>, String> {
     let mut all = Vec::new();
     let mut sent = 0;
     loop {
-        for query in queries.by_ref().take(all.len() + QUERIES_AT_ONCE - sent) {
+        for query in queries.by_ref().take(all.len() + at_once - sent) {
             link.send(query);
             sent += 1;
         }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::database::{Answer, Database, answer, answers};
 use crate::config::{CaptureSettings, Decoder, RoutedPlan, TableName};
-use crate::ingest::pg_io::PgCommand;
+use crate::ingest::pg_io::{PgCommand, QUERIES_AT_ONCE};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::snapshot::catalog;
 use crate::net::pg::link::PgLink;
@@ -42,7 +42,8 @@ async fn judge_tables(
     let is_excluded = |it: &TableName| excluded.iter().any(|by| by.covers(&it.schema, &it.name));
     let tables = Vec::from_iter(tables.filter(|(table, _)| !is_excluded(table)));
     let queries = tables.iter().map(|(table, it)| catalog::describe_sql(table, *it, version));
-    let descriptions = answers(link, queries.map(PgCommand::Query)).await.map_err(unanswered)?;
+    let descriptions = answers(link, queries.map(PgCommand::Query), QUERIES_AT_ONCE).await;
+    let descriptions = descriptions.map_err(unanswered)?;
     for ((table, _), description) in tables.iter().zip(descriptions) {
         let filter = source.delivery.columns.filter(std::slice::from_ref(table));
         match catalog::layout_in_key_order(table, &filter, &rows_of(description)?) {
