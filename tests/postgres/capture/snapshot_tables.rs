@@ -278,3 +278,21 @@ fn rows_that_come_or_go_with_a_partition_are_reported_also_after_a_stop() {
     }
     assert!(!log.contains("public.fresh"), "{log}");
 }
+
+#[test]
+fn a_small_table_takes_two_round_trips() {
+    const TABLES: usize = 20;
+    let create =
+        |n| format!("create table t{n} (id int primary key); insert into t{n} values ({n});");
+    let tables: String = (0..TABLES).map(create).collect();
+    let publication = "create publication tidegate_shop for all tables";
+    let mut stage = Stage::new(&format!("{tables} {publication}"), &source("\"*\""));
+    let proxy = Proxy::start(&stage.pg.address());
+    proxy.delay(std::time::Duration::from_millis(20));
+    stage.connection = stage.pg.url().replace(&stage.pg.address(), &proxy.address().to_string());
+    let mut daemon = stage.streaming();
+    assert_eq!(done(&stage, &mut daemon, TABLES).len(), TABLES);
+    // A busy machine adds a third, because a description is then too old to be used.
+    let pieces = proxy.pieces_of_latest_connection() as usize;
+    assert!(pieces < 4 * TABLES, "{pieces} pieces");
+}

@@ -424,10 +424,10 @@ impl Queue {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }
 
-    /// Whether a table other than this one could be read.
-    pub fn has_rival(&self, id: u64) -> bool {
+    /// The first table other than this one that could be read.
+    pub fn rival(&self, id: u64) -> Option<&Entry> {
         let is_ready = |entry: &Entry| entry.obstacle.is_none() && !entry.cursor.is_done();
-        self.entries.iter().any(|entry| entry.id != id && is_ready(entry))
+        self.entries.iter().find(|entry| entry.id != id && is_ready(entry))
     }
 
     pub fn blocked(&self) -> usize {

@@ -31,6 +31,7 @@ use crate::ingest::postgres_cdc::snapshot::queue::Queue;
 use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
 use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
 use crate::ingest::source::{BatchId, Input, Oversized, SourceError};
+use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, money};
 use crate::statefile::snapshots::{self as saved, MAX_SNAPSHOTS};
 use crate::status::advice::AdviceNames;
@@ -43,6 +44,17 @@ const RETRY: Duration = Duration::from_secs(10);
 const BLOCKED_TOGETHER: usize = 32;
 /// The wait after a chunk was cut short.
 const RESUME: Duration = Duration::from_millis(100);
+/// A table is described again if the scan before it has taken longer than this.
+const MAX_DESCRIPTION_AGE: Duration = Duration::from_secs(2);
+
+/// The description of a table that was requested beside the first chunk of the table before it.
+/// Each chunk checks that it is still current.
+struct EarlyDescription {
+    /// The table's id in the queue.
+    id: u64,
+    rows: Vec<Rows>,
+    usable_until: Millis,
+}
 
 /// The snapshots of one capture.
 pub(super) struct TableSnapshots {
@@ -58,6 +70,7 @@ pub(super) struct TableSnapshots {
     pub begun: Option<u32>,
     session: pg_session::Session<SnapshotQuery>,
     scan: Option<Box<SnapshotScan>>,
+    next_description: Option<EarlyDescription>,
     /// The table that was read last, by its id in the queue.
     current: Option<u64>,
     /// The server's version and whether values are binary, while a stream is open.
@@ -88,6 +101,7 @@ impl TableSnapshots {
             begun: None,
             session: pg_session::Session::new(PgConnId::third(feed)),
             scan: None,
+            next_description: None,
             current: None,
             stream: None,
             reached: Lsn::INVALID,
@@ -193,6 +207,7 @@ impl TableSnapshots {
 
     fn end_scan(&mut self, cx: &mut SourceCtx<'_>) {
         self.scan = None;
+        self.next_description = None;
         self.session.close(cx);
     }
 
@@ -380,6 +395,11 @@ impl TableSnapshots {
                 (Some(SnapshotQuery::Settings), Err(error))
                     if money::is_unusable_locale(&error) => {}
                 (Some(SnapshotQuery::ConnectionCheck), _) => {}
+                (Some(SnapshotQuery::DescribeNext(id)), answer) => {
+                    let usable_until = cx.now.mono + MAX_DESCRIPTION_AGE;
+                    self.next_description =
+                        answer.ok().map(|rows| EarlyDescription { id, rows, usable_until });
+                }
                 (_, Err(error)) => self.interrupt(cx, ScanEnd::of_error(&error)),
                 (None | Some(SnapshotQuery::Settings | SnapshotQuery::End), _) => {}
                 (Some(purpose), Ok(rows)) => {
@@ -433,7 +453,7 @@ impl TableSnapshots {
             Ok(entry) => entry,
             Err(retry_at) => {
                 cx.actions.extend(retry_at.map(Action::Wake));
-                self.session.close(cx);
+                self.end_scan(cx);
                 return Ok(());
             }
         };
@@ -458,15 +478,42 @@ impl TableSnapshots {
             }
         }
         self.session.dial(cx, &self.plan.postgres, false);
-        if self.session.is_up() && self.session.outstanding().is_none() {
-            let table = entry.table();
-            let describe = catalog::describe_sql(&table, publication(&self.plan), version);
-            let filter = self.column_filter(&table);
-            self.session.query(cx, SnapshotQuery::Describe, describe.clone());
-            let scan = SnapshotScan::new(entry.id, describe, filter, self.plan.snake_case_columns);
-            self.scan = Some(Box::new(scan));
+        if self.session.is_up() && self.session.unanswered().all(|it| *it == SnapshotQuery::End) {
+            self.begin_scan(cx, query, (entry.id, entry.table()), version);
         }
         Ok(())
+    }
+
+    /// Begins the scan of a table, and asks for the description of the next one. A small table then
+    /// takes two round trips.
+    fn begin_scan(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: &mut CaptureSession,
+        (id, table): (u64, TableName),
+        version: u32,
+    ) {
+        let publication = publication(&self.plan);
+        let describe = |table: &TableName| catalog::describe_sql(table, publication, version);
+        let next = self.queue.rival(id).map(|entry| (entry.id, entry.table()));
+        if let Some((next_id, next_table)) = &next {
+            self.session.query(cx, SnapshotQuery::DescribeNext(*next_id), describe(next_table));
+        }
+        let sql = describe(&table);
+        let filter = self.column_filter(&table);
+        let scan = SnapshotScan::new(id, sql.clone(), filter, self.plan.snake_case_columns);
+        self.scan = Some(Box::new(scan));
+        match self.next_description.take().filter(|it| it.id == id && cx.now.mono < it.usable_until)
+        {
+            Some(early) => {
+                self.with_scan(cx, query, |scan, cx, links| {
+                    scan.handle_answer(cx, links, SnapshotQuery::Describe, &early.rows)
+                });
+                // If the table was refused, no answer brings the next turn.
+                cx.request(Action::Wake(cx.now.mono));
+            }
+            None => self.session.query(cx, SnapshotQuery::Describe, sql),
+        }
     }
 
     /// Runs a step of the scan, and ends the scan if it is finished or cannot continue.
@@ -477,7 +524,7 @@ impl TableSnapshots {
         step: impl FnOnce(&mut SnapshotScan, &mut SourceCtx<'_>, Links<'_>) -> Result<(), ScanEnd>,
     ) {
         let Some(scan) = &mut self.scan else { return };
-        let has_rival = self.queue.has_rival(scan.id);
+        let has_rival = self.queue.rival(scan.id).is_some();
         let Some(entry) = self.queue.get(scan.id) else { return self.end_scan(cx) };
         let session = &mut self.session;
         let chunks = &mut self.chunks;

@@ -2,8 +2,8 @@
 //! records the table's concurrent changes for the whole scan.
 //!
 //! ```text
-//! describe ─▶ writers ─▶ begin ─▶ watermark, rows ─▶ end ─▶ begin …
-//!                          └─▶ end, pause ─▶ begin      while an earlier writer is not visible
+//! describe ─▶ writers, begin ─▶ watermark, rows ─▶ end, begin …
+//!                        └─▶ end, pause ─▶ begin      while an earlier writer is not visible
 //! ```
 //!
 //! The step `writers` lists the open transactions that may have written to the table before the
@@ -53,6 +53,8 @@ pub(super) enum SnapshotQuery {
     Settings,
     ConnectionCheck,
     Describe,
+    /// Describes the table with this id in the queue, whose scan is expected to follow.
+    DescribeNext(u64),
     Writers,
     Begin,
     Rows,
@@ -152,7 +154,7 @@ fn only_row(answer: &[Rows]) -> Result<Record<'_>, ScanEnd> {
 }
 
 impl SnapshotScan {
-    /// `describe` has been sent.
+    /// The scan begins with the answer to `describe`.
     pub fn new(id: u64, describe: String, filter: ColumnFilter, snake_case: bool) -> SnapshotScan {
         SnapshotScan {
             id,
@@ -193,7 +195,7 @@ impl SnapshotScan {
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        mut links: Links<'_>,
+        links: Links<'_>,
         purpose: SnapshotQuery,
         answer: &[Rows],
     ) -> Result<(), ScanEnd> {
@@ -207,22 +209,25 @@ impl SnapshotScan {
                 let is_whole = self.table.as_ref().is_some_and(|it| it.layout.filter.is_none());
                 let is_whole = is_whole && links.entry.saved.condition.is_none();
                 links.entry.estimate = row.optional("estimate")?.filter(|_| is_whole);
-                self.begin(cx, &mut links);
                 Ok(())
             }
             SnapshotQuery::Begin => self.handle_begun(cx, links, answer),
             SnapshotQuery::Rows => self.finish_chunk(cx, links),
-            SnapshotQuery::Settings | SnapshotQuery::ConnectionCheck | SnapshotQuery::End => Ok(()),
+            SnapshotQuery::Settings
+            | SnapshotQuery::ConnectionCheck
+            | SnapshotQuery::DescribeNext(_)
+            | SnapshotQuery::End => Ok(()),
         }
     }
 
-    /// Opens the window, and then asks for the writers that may have preceded it.
+    /// Opens the window, asks for the writers that may have preceded it, and begins a chunk.
     fn handle_description(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        Links { session, entry, chunks, .. }: Links<'_>,
+        mut links: Links<'_>,
         answer: &[Rows],
     ) -> Result<(), ScanEnd> {
+        let entry = &mut *links.entry;
         let layout = catalog::validate(&entry.table(), &self.filter, &entry.saved, answer)
             .map_err(|finding| ScanEnd::Refused(finding.problem(SNAPSHOT_BLOCKED)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
@@ -237,11 +242,12 @@ impl SnapshotScan {
             entry.saved.reading.id_seed = cx.rng.u64(1..);
             cx.request(Action::SaveBeforeSending);
         }
-        *chunks = chunks.wrapping_add(1);
-        let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
+        *links.chunks = links.chunks.wrapping_add(1);
+        let rows = RowBuilder::new(&layout, self.snake_case, *links.chunks)
             .map_err(|error| ScanEnd::Refused(blocked(error.to_string())))?;
-        session.query(cx, SnapshotQuery::Writers, sql::writers(&layout));
+        links.session.query(cx, SnapshotQuery::Writers, sql::writers(&layout));
         self.table = Some(ScannedTable { key: layout.matched_names(), layout, rows });
+        self.begin(cx, &mut links);
         Ok(())
     }
 
