@@ -342,16 +342,9 @@ mod tests {
             value: (*value).into(),
         };
         TopicInfo {
-            name: "orders".into(),
-            created_at: 77,
             partitions_count,
-            message_expiry: 0,
-            compression: 1,
-            max_size: 0,
-            size: 0,
-            messages_count: 0,
             options: options.iter().map(option).collect(),
-            partitions: Vec::new(),
+            ..TopicInfo::example("orders", 77)
         }
     }
 

@@ -395,3 +395,26 @@ impl PartitionInfo {
         self.end() == 0 && time.0 < self.created_at
     }
 }
+
+#[cfg(test)]
+mod example {
+    use super::TopicInfo;
+
+    impl TopicInfo {
+        /// An empty topic of one partition with the server's defaults, as a listing shows it.
+        pub(crate) fn example(name: &str, created_at: u64) -> TopicInfo {
+            TopicInfo {
+                name: name.into(),
+                created_at,
+                partitions_count: 1,
+                message_expiry: 0,
+                compression: 1,
+                max_size: 0,
+                size: 0,
+                messages_count: 0,
+                options: Vec::new(),
+                partitions: Vec::new(),
+            }
+        }
+    }
+}

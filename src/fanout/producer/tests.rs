@@ -163,16 +163,9 @@ impl World {
 
     fn info(&self, partitions: usize) -> TopicInfo {
         TopicInfo {
-            name: "t".into(),
-            created_at: self.created_at,
             partitions_count: partitions as u32,
-            message_expiry: 0,
-            compression: 1,
-            max_size: 0,
-            size: 0,
-            messages_count: 0,
             options: self.options.clone(),
-            partitions: Vec::new(),
+            ..TopicInfo::example("t", self.created_at)
         }
     }
 

@@ -176,18 +176,7 @@ mod tests {
     use crate::iggy_wire::build::{Message, build_record};
 
     fn topic(created_at: u64) -> Reply {
-        Reply::Topic(Some(TopicInfo {
-            name: "t".into(),
-            created_at,
-            partitions_count: 1,
-            message_expiry: 0,
-            compression: 1,
-            max_size: 0,
-            size: 0,
-            messages_count: 0,
-            options: Vec::new(),
-            partitions: Vec::new(),
-        }))
+        Reply::Topic(Some(TopicInfo::example("t", created_at)))
     }
 
     fn polled(partition: u32, current_offset: u64, records: Bytes) -> Reply {

@@ -81,30 +81,15 @@ impl Upstream {
             }
             Request::Topics { stream } => {
                 let own = self.topics.iter().filter(|(it, _)| it.stream == *stream);
-                Ok(Reply::Topics(own.map(|(it, at)| info(&it.topic, *at)).collect()))
+                Ok(Reply::Topics(own.map(|(it, at)| TopicInfo::example(&it.topic, *at)).collect()))
             }
             Request::Topic { stream, topic } => {
                 let found = self.topics.get(&TopicName::new(stream, topic));
-                Ok(Reply::Topic(found.map(|at| info(topic, *at))))
+                Ok(Reply::Topic(found.map(|at| TopicInfo::example(topic, *at))))
             }
             Request::Stats => Err(CallError::Failed(Failure::Refused(ServerError::UNAUTHORIZED))),
             other => panic!("upstream is asked {other:?}"),
         }
-    }
-}
-
-fn info(name: &str, created_at: u64) -> TopicInfo {
-    TopicInfo {
-        name: name.into(),
-        created_at,
-        partitions_count: 1,
-        message_expiry: 0,
-        compression: 1,
-        max_size: 0,
-        size: 0,
-        messages_count: 0,
-        options: Vec::new(),
-        partitions: Vec::new(),
     }
 }
 
@@ -279,7 +264,9 @@ impl Daemon {
             let Ok((topic, side, request)) = next_request(&mut self.machine, now) else { break };
             let answer = match (side, &request) {
                 (Side::Upstream, _) => upstream.answer(&request),
-                (_, Request::Topic { topic, .. }) => Ok(Reply::Topic(Some(info(topic, 7)))),
+                (_, Request::Topic { topic, .. }) => {
+                    Ok(Reply::Topic(Some(TopicInfo::example(topic, 7))))
+                }
                 _ => Ok(Reply::Cluster(Vec::new())),
             };
             self.machine.handle_answer(now, &topic, answer);
@@ -321,7 +308,7 @@ fn a_listing_of_the_watcher_replaces_one_request_and_keeps_its_date() {
     let mut rig = Rig::new(&config("b", "include = [{ stream = \"s\", topic = \"*\" }]"));
     let mut upstream = Upstream::of(&["s/a", "s/b"]);
     let mut listing = rig.discovery.poll_listing(at(2)).unwrap();
-    listing.use_listed("s".into(), vec![info("a", 1)]);
+    listing.use_listed("s".into(), vec![TopicInfo::example("a", 1)]);
     rig.discovery.antedate_pass(at(1));
     rig.discovery.handle_listed(at(2), upstream.refresh(listing));
     let changes = rig.discovery.poll_changes(at(2), &mut rig.destinations).unwrap();

@@ -205,18 +205,7 @@ impl Servers {
 }
 
 fn topic_info(created_at: u64) -> TopicInfo {
-    TopicInfo {
-        name: "t".into(),
-        created_at,
-        partitions_count: 1,
-        message_expiry: 0,
-        compression: 1,
-        max_size: 0,
-        size: 0,
-        messages_count: 0,
-        options: Vec::new(),
-        partitions: Vec::new(),
-    }
+    TopicInfo::example("t", created_at)
 }
 
 fn plan(number: usize) -> TopicPlan {

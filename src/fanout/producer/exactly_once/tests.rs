@@ -209,16 +209,9 @@ impl World {
             PartitionInfo { id, created_at, current_offset, messages_count: messages as u64 }
         };
         TopicInfo {
-            name,
-            created_at,
             partitions_count,
-            message_expiry: 0,
-            compression: 1,
-            max_size: 0,
-            size: 0,
-            messages_count: 0,
-            options: Vec::new(),
             partitions: (0..partitions_count).map(row).collect(),
+            ..TopicInfo::example(&name, created_at)
         }
     }
 

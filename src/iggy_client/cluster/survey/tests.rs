@@ -27,16 +27,10 @@ fn answer(leader: usize, end: u64) -> Option<NodeInventory> {
     let current_offset = end.saturating_sub(1);
     let row = PartitionInfo { id: 0, created_at: CREATED_AT, current_offset, messages_count: end };
     let info = TopicInfo {
-        name: "t".into(),
-        created_at: CREATED_AT,
-        partitions_count: 1,
-        message_expiry: 0,
-        compression: 1,
-        max_size: 0,
         size: end,
         messages_count: end,
-        options: Vec::new(),
         partitions: vec![row],
+        ..TopicInfo::example("t", CREATED_AT)
     };
     let topics = [(topic(), ShownTopic::new(&info, None))].into();
     Some(NodeInventory { roster: (0..3).map(node).collect(), topics, ..Default::default() })

@@ -61,16 +61,11 @@ impl Rig {
         };
         let messages_count = self.counts[topic].iter().sum();
         TopicInfo {
-            name: topic.to_string(),
-            created_at: 1,
             partitions_count: self.counts[topic].len() as u32,
-            message_expiry: 0,
-            compression: 1,
-            max_size: 0,
             size: 100 * messages_count,
             messages_count,
-            options: Vec::new(),
             partitions: (0..).zip(&self.counts[topic]).map(row).collect(),
+            ..TopicInfo::example(&topic.to_string(), 1)
         }
     }
 

@@ -15,13 +15,18 @@ pub(super) fn statistics(consumer_groups_count: u32) -> Reply {
     Reply::QueryBody(StatsResponse { consumer_groups_count, ..zeros }.to_bytes())
 }
 
-/// Returns the servers after the rounds that have copied the group, if there is one.
-fn settled(mut servers: Servers, rounds: &OffsetSyncRounds) -> Servers {
+/// Returns the servers and the sync after the rounds that have copied the group, if there is one.
+fn settled(mut servers: Servers, rules: Rules) -> (Servers, OffsetSyncRounds) {
+    let rounds = OffsetSyncRounds::new(rules);
     servers.shows_statistics = true;
     // All topics of the model share their groups, so one of them has to come first.
-    servers.round(rounds, &copies(1, END), usize::MAX);
+    servers.round(&rounds, &copies(1, END), usize::MAX);
+    idle_round(&mut servers, &rounds);
+    (servers, rounds)
+}
+
+fn idle_round(servers: &mut Servers, rounds: &OffsetSyncRounds) {
     servers.round(rounds, &copies(TOPICS, END), usize::MAX);
-    servers
 }
 
 fn topics_asked(servers: &Servers, is_wanted: impl Fn(Side, &Request) -> bool) -> Vec<String> {
@@ -42,8 +47,7 @@ fn thirty_rounds_compare_each_idle_topic_once() {
     for (servers, groups, requests_per_topic) in
         [(Servers::default(), 0, 4), (Servers::new(), TOPICS, 6)]
     {
-        let rounds = rounds();
-        let mut servers = settled(servers, &rounds);
+        let (mut servers, rounds) = settled(servers, Rules::default());
         let idle = copies(TOPICS, END);
         let mut compared = BTreeSet::new();
         for _ in 0..30 {
@@ -59,20 +63,18 @@ fn thirty_rounds_compare_each_idle_topic_once() {
 #[test]
 fn the_next_round_finds_a_new_group_with_or_without_statistics() {
     for shows_statistics in [true, false] {
-        let rounds = rounds();
-        let mut servers = settled(Servers::default(), &rounds);
+        let (mut servers, rounds) = settled(Servers::default(), Rules::default());
         servers.shows_statistics = shows_statistics;
-        servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+        idle_round(&mut servers, &rounds);
         servers.g(Side::Upstream).offset = Some(4);
-        servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+        idle_round(&mut servers, &rounds);
         assert_eq!(topics_asked(&servers, is_upstream_offset).len(), TOPICS);
     }
 }
 
 #[test]
 fn a_group_with_unread_messages_is_read_in_every_round() {
-    let rounds = rounds();
-    let mut servers = settled(Servers::new(), &rounds);
+    let (mut servers, rounds) = settled(Servers::new(), Rules::default());
     let grown = copies(TOPICS, END);
     grown.borrow_mut().set(plan(7), 0, Some(copied(OffsetMap::starting(0, 10), END + 3)));
     for _ in 0..3 {
@@ -84,16 +86,15 @@ fn a_group_with_unread_messages_is_read_in_every_round() {
 
 #[test]
 fn every_group_is_read_in_every_round_if_rewinds_are_followed() {
-    let rounds = OffsetSyncRounds::new(Rules { follows: true, ..Rules::default() });
-    let mut servers = settled(Servers::new(), &rounds);
-    servers.round(&rounds, &copies(TOPICS, END), usize::MAX);
+    let (mut servers, rounds) =
+        settled(Servers::new(), Rules { follows: true, ..Rules::default() });
+    idle_round(&mut servers, &rounds);
     assert_eq!(topics_asked(&servers, is_upstream_offset).len(), TOPICS);
 }
 
 #[test]
 fn a_topic_with_new_messages_is_listed_although_the_number_of_groups_is_the_same() {
-    let rounds = rounds();
-    let mut servers = settled(Servers::default(), &rounds);
+    let (mut servers, rounds) = settled(Servers::default(), Rules::default());
     let busy = copies(TOPICS, END);
     for position in END + 1..END + 4 {
         busy.borrow_mut().set(plan(7), 0, Some(copied(OffsetMap::starting(0, 10), position)));
@@ -105,8 +106,7 @@ fn a_topic_with_new_messages_is_listed_although_the_number_of_groups_is_the_same
 
 #[test]
 fn the_readiness_report_is_as_old_as_the_oldest_comparison_of_a_group() {
-    let rounds = rounds();
-    let mut servers = settled(Servers::new(), &rounds);
+    let (mut servers, rounds) = settled(Servers::new(), Rules::default());
     let idle = copies(TOPICS, END);
     for time in 1..=35 {
         let now = || Now { wall: UnixMicros(time), ..Now::default() };
