@@ -27,7 +27,7 @@ use super::state::saved::SavedState;
 use super::{old_copies, topics};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan};
-use crate::iggy_client::admin::{ClusterAdmin, try_side_by_side};
+use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::ingest::iggy::ledger::Ledger;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::ControlState;
@@ -36,6 +36,9 @@ use crate::statefile::{FeedState, StateFiles};
 
 /// The most comparisons of one partition whose offset map keeps changing.
 const ROUNDS: usize = 3;
+
+const UNREADABLE_LEDGERS: &str = "the saved counts of upstream's messages cannot be read, so it is \
+     unknown whether some were lost before their copy; use the release that has saved them";
 
 /// Numbers of messages, by topic and partition.
 type Backlogs = BTreeMap<(TopicPlan, u32), u64>;
@@ -154,9 +157,10 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let mut backlogs = owed_backlogs(&files, &source.key, &saved);
-    backlogs.retain(|(topic, _), _| all.contains(topic) && is_wanted(&topic.upstream));
     let mut problems = Vec::new();
+    let is_selected = |topic: &TopicPlan| all.contains(topic) && is_wanted(&topic.upstream);
+    let backlogs = owed_backlogs(&files, &source.key, &saved, is_selected);
+    problems.extend(backlogs.is_none().then(|| (Exit::State, UNREADABLE_LEDGERS.to_owned())));
     let mut copies = 0;
     let mut refused_messages = 0;
     match topics::discover(config, source, clusters).await {
@@ -178,12 +182,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
             let refused: Vec<_> =
                 found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
             problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
-            let counts = try_side_by_side(&refused, async |refusal| {
-                let info = clusters.up.topic(&refusal.upstream).await?;
-                Ok(info.map_or(0, |info| info.messages_count))
-            });
-            match counts.await {
-                Ok(counts) => refused_messages = counts.into_iter().sum(),
+            match count_messages(&clusters.up, &refused).await {
+                Ok(count) => refused_messages = count,
                 Err(why) => problems.push((Exit::Peer, why.to_string())),
             }
         }
@@ -199,7 +199,7 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         problems.push((Exit::State, problem));
     }
     let outcomes = compare_topics(reader, &topics, saved).await;
-    let doubted_messages = count_doubted(backlogs, &outcomes);
+    let doubted_messages = backlogs.map_or(0, |it| count_doubted(it, &outcomes));
     let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
     problems.extend(unknown.map(|it| {
         let from = &source.from.key;
@@ -217,17 +217,39 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     })
 }
 
-/// How many messages the saved ledger of each partition still owes.
-fn owed_backlogs(files: &StateFiles, key: &str, saved: &SavedEntries) -> Backlogs {
-    let logs = SavedAcks::read(files, key).unwrap_or_default();
-    let control = files.control(key);
-    let copied = saved.iter().filter(|(topic, _)| control.retired_at(&topic.upstream).is_none());
-    let entries = copied.flat_map(|(topic, entries)| entries.values().map(move |it| (topic, it)));
-    let backlogs = entries.filter_map(|(topic, entry)| {
-        let end = Ledger::owed_end(entry, &logs.log_of(entry))?;
-        Some(((topic.clone(), entry.partition), end - entry.position))
+/// How many messages upstream holds in the `refused` topics.
+async fn count_messages(up: &AdminClient, refused: &[&topics::Refusal]) -> Result<u64, AdminError> {
+    let counts = try_side_by_side(refused, async |refusal| {
+        Ok(up.topic(&refusal.upstream).await?.map_or(0, |info| info.messages_count))
     });
-    backlogs.collect()
+    Ok(counts.await?.into_iter().sum())
+}
+
+/// How many messages the saved ledger of each partition still owes, unless one cannot be read.
+fn owed_backlogs(
+    files: &StateFiles,
+    key: &str,
+    saved: &SavedEntries,
+    is_selected: impl Fn(&TopicPlan) -> bool,
+) -> Option<Backlogs> {
+    let logs = SavedAcks::read_all(files, key)?;
+    let control = files.control(key);
+    let mut backlogs = Backlogs::new();
+    for (topic, entries) in saved {
+        if !is_selected(topic) || control.retired_at(&topic.upstream).is_some() {
+            continue;
+        }
+        for entry in entries.values() {
+            let log = logs.log_of(entry);
+            if !log.ledger.is_empty() && Ledger::decode(&log.ledger).is_none() {
+                return None;
+            }
+            if let Some(end) = Ledger::owed_end(entry, &log) {
+                backlogs.insert((topic.clone(), entry.partition), end - entry.position);
+            }
+        }
+    }
+    Some(backlogs)
 }
 
 /// The part of these backlogs that upstream has not shown to the comparison.

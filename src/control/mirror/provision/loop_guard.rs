@@ -1,5 +1,5 @@
 //! The loop guard keeps a topic from being copied back to where its messages came from. It relies
-//! on the [marks](super::mark) that every mirror puts on its copies.
+//! on the [marks](super::mark) that a mirror puts on its copies.
 //!
 //! ```text
 //! read upstream's marks ─▶ destination found ─▶ read its marks ─▶ add one ─▶ read upstream's again
@@ -73,6 +73,9 @@ pub(super) struct TopicFacts<'a> {
     pub is_reversed: bool,
     /// No feed will send, because every destination partition holds another writer's messages.
     pub is_foreign: bool,
+    /// Without `mark_copies`, only a renamed copy is marked, because a pattern could match it and
+    /// copy it again. The marks of other mirrors count in any case.
+    pub wants_mark: bool,
 }
 
 /// One topic's knowledge of the marks on both sides.
@@ -155,7 +158,7 @@ impl LoopGuard {
                 LoopGuardDecision::Echo(origin)
             }
             (None, _) if facts.destination.is_none() => LoopGuardDecision::Pass,
-            (None, Some(_)) if facts.is_foreign => LoopGuardDecision::Pass,
+            (None, Some(_)) if facts.is_foreign || !facts.wants_mark => LoopGuardDecision::Pass,
             (origin, _) if self.is_read_only => {
                 origin.map_or(LoopGuardDecision::Pass, LoopGuardDecision::Echo)
             }
