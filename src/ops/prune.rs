@@ -7,7 +7,6 @@
 //! itself once its copy is gone.
 
 mod examine;
-mod removal;
 mod renames;
 mod retry;
 mod summary;
@@ -87,7 +86,15 @@ pub(crate) fn prune(
         let clusters = [&both.up, &both.down];
         let live = with_retries(clusters, async || list_upstream(both).await).await;
         let live = live.map_err(|error| error.to_string())?;
-        removal::remove_copies(both, &live, &mut summary.copies).await
+        // One at a time, so that no deletion waits behind others after its last examination.
+        for copy in summary.copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
+            let candidate = &copy.candidate;
+            let verdict =
+                with_retries(clusters, async || candidate.remove(both, &live).await).await;
+            copy.verdict =
+                verdict.map_err(|error| format!("deleting {}: {error}", candidate.copy))?;
+        }
+        Ok::<_, String>(())
     });
     summary.failure = removal.err().map(|why| (Exit::Peer, why));
     Ok(summary)

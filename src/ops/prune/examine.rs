@@ -260,11 +260,6 @@ impl Candidate {
         if verdict != PruneVerdict::Removable {
             return Ok(verdict);
         }
-        self.delete(both).await
-    }
-
-    /// Deletes a copy that an examination has just found removable.
-    pub async fn delete(&self, both: &MirrorClusters) -> Result<PruneVerdict, AdminError> {
         let (_, holder) = self.sides(both);
         let TopicName { stream, topic } = self.copy.clone();
         // A retry could delete a new topic of this name, so it must follow another examination.

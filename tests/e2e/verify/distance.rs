@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tidegate::batch::TopicName;
 
-use super::deleted::{PRUNE, retire, standby};
 use super::rig::{LIMIT, Rig};
 use crate::support::{Config, Groups, Pair, Proxy, eventually, when};
 
@@ -44,23 +43,4 @@ fn no_command_takes_a_round_trip_or_a_login_for_each_topic() {
         assert!(pieces < 2 * TOPICS && logins <= 12, "{words:?}: {pieces} pieces, {logins} logins");
     }
     assert_eq!(Groups::at(&rig.pair.down.address()).offset(&names[7], "billing", 0), Some(0));
-}
-
-/// An examination alone takes five round trips to the destination.
-#[test]
-fn the_copies_that_are_pruned_share_the_round_trips_of_their_examinations() {
-    const COPIES: usize = 32;
-    let mut rig = standby("follow");
-    let proxy = Proxy::start(&rig.pair.down.address());
-    let config = Config::between(rig.pair.up.address(), proxy.address()).topic(&rig.topic);
-    rig.config = config.daemon("shards", 1).source("reset_grace", "1s");
-    let names: [String; COPIES] = std::array::from_fn(|number| format!("deleted{number}"));
-    let (daemon, _) = retire(&rig, names.each_ref().map(String::as_str));
-    daemon.stop();
-
-    proxy.delay(Duration::from_millis(15));
-    let before = proxy.pieces_sent();
-    rig.says(&PRUNE, 0, &[&format!("removed {COPIES} of {COPIES}")]);
-    let pieces = (proxy.pieces_sent() - before) as usize;
-    assert!(pieces < 5 * COPIES, "{pieces} pieces");
 }
