@@ -308,7 +308,7 @@ mod tests {
         assert!(state.encode() == golden, "{:?}", state.encode());
         let entry = FeedState::fresh(upstream.clone(), downstream, 0);
         let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
-        assert_eq!(read.known_ends(&upstream, 10), Some(&[(1, 30)].into()));
+        assert_eq!(read.known_ends(&upstream), Some((10, &[(1, 30)].into())));
     }
 
     #[test]

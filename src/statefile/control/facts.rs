@@ -163,13 +163,8 @@ impl ControlState {
         }
     }
 
-    /// The saved end offsets in the upstream topic with this creation time.
-    pub fn known_ends(&self, upstream: &TopicName, created_at: u64) -> Option<&BTreeMap<u32, u64>> {
-        self.latest_known_ends(upstream).filter(|(it, _)| *it == created_at).map(|(_, ends)| ends)
-    }
-
-    /// The same for whichever topic they were saved, together with its creation time.
-    pub fn latest_known_ends(&self, upstream: &TopicName) -> Option<(u64, &BTreeMap<u32, u64>)> {
+    /// The saved end offsets of an upstream topic, after the creation time of that topic.
+    pub fn known_ends(&self, upstream: &TopicName) -> Option<(u64, &BTreeMap<u32, u64>)> {
         match self.fact(&FactKind::KnownEnds.of(upstream))? {
             Fact::KnownEnds(ends) => Some((ends.created_at, &ends.offsets)),
             _ => None,

@@ -400,7 +400,7 @@ impl ControlRecords {
         }
         let created_at = topic.uncopied.topic_created_at;
         let upstream = &topic.name.upstream;
-        if is_held_up || self.state.latest_known_ends(upstream).is_some() {
+        if is_held_up || self.state.known_ends(upstream).is_some() {
             self.is_outdated |=
                 self.state.set_known_ends(upstream, created_at, topic.uncopied.ends_to_save());
         }

@@ -62,8 +62,7 @@ impl UncopiedLogs {
         fixed: &TopicStart,
     ) -> UncopiedLogs {
         let found = fixed.found.map_or(0, |(created_at, _)| created_at);
-        let Some((topic_created_at, ends)) = records.state().latest_known_ends(&name.upstream)
-        else {
+        let Some((topic_created_at, ends)) = records.state().known_ends(&name.upstream) else {
             return UncopiedLogs { topic_created_at: found, ..UncopiedLogs::default() };
         };
         // The topic may have been replaced just before the restart, with its loss not yet reported.

@@ -174,6 +174,7 @@ impl StaleLagLookups {
             // A log that was too short for a while may be the same one, which its anchor shows.
             let has_regrown = balance.ending == Some(LossCause::Shortened)
                 && !balance.is_closed
+                && checkpoint.state_entry().last.is_some()
                 && balance.later_end >= checkpoint.position().max(1);
             let has_changed = (has_backlog || has_regrown)
                 && balance != before
