@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{Key, Unit};
 use crate::batch::SourceKey;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::{ControlState, Fact, FactKey, TopicPair, TopicStart};
+use crate::statefile::control::{ControlState, Fact, FactKey, FactKind, TopicPair, TopicStart};
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::newest_feeds;
 use crate::statefile::names::file_name;
@@ -177,7 +177,9 @@ pub(crate) fn split(
     let entries = newest_feeds(files.usable());
     let control = files.control(source).without_superseded(&entries);
     let starts = control.starts.iter().flat_map(|(topic, start)| of_start(source, topic, start));
-    let facts = control.facts().map(|(key, fact)| of_fact(source, key, fact));
+    // Each member counts by itself what waits in a topic whose copy has not begun.
+    let facts = control.facts().filter(|(key, _)| key.kind != FactKind::Ledgers);
+    let facts = facts.map(|(key, fact)| of_fact(source, key, fact));
     let mut records: BTreeMap<Unit, Record> = starts.chain(facts).collect();
     // Every member finds the stop of a whole topic by itself.
     for (key, stop) in control.stops.into_iter().filter(|((_, partition), _)| partition.is_some()) {

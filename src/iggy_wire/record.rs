@@ -101,9 +101,15 @@ pub fn scan(records: &Bytes, verify: Verify) -> Result<Vec<Record>, RecordError>
 }
 
 impl Polled {
+    /// The offset at which the first record begins, and when the server appended it.
+    pub(crate) fn first_record_offset_and_time(&self) -> Option<(u64, u64)> {
+        let header = BatchHeader::read(self.records.first_chunk()?);
+        Some((header.base_offset, header.base_timestamp))
+    }
+
     /// When the server appended the first record, by its clock, in microseconds.
     pub(crate) fn first_appended_at(&self) -> Option<u64> {
-        self.records.first_chunk().map(|header| BatchHeader::read(header).base_timestamp)
+        self.first_record_offset_and_time().map(|(_, time)| time)
     }
 
     /// Like [`scan`], and the records must hold as many messages as the reply says.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::facts::{Fact, FactKey, FactKind};
+pub(crate) use self::facts::{Fact, FactKey, FactKind, TopicLedgers};
 use super::FeedState;
 use super::markers::released_divergence;
 use crate::batch::TopicName;
@@ -40,8 +40,7 @@ pub(crate) struct TopicStart {
     /// The first upstream offset to copy, by partition.
     pub offsets: BTreeMap<u32, u64>,
     /// When upstream had appended the message before each start, by its own clock. A newer message
-    /// below a start shows a purge. A copy from the first message has that message's time instead.
-    /// These times are stored in a tagged record.
+    /// below a start shows a purge. These times are stored in a tagged record.
     #[serde(skip)]
     pub append_times: BTreeMap<u32, u64>,
 }
@@ -303,12 +302,26 @@ mod tests {
     fn known_ends_are_frozen_and_end_with_a_position() {
         let golden = include_bytes!("../../tests/golden/state/v1.control_ends");
         let (upstream, downstream) = topic();
-        let mut state = ControlState::default();
-        state.set_known_ends(&upstream, 10, [(0, 20), (1, 30)].into());
+        let state = ControlState::decode(golden, "x").unwrap();
+        assert_eq!(state.known_ends(&upstream), Some((10, &[(0, 20), (1, 30)].into())));
         assert!(state.encode() == golden, "{:?}", state.encode());
         let entry = FeedState::fresh(upstream.clone(), downstream, 0);
         let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
         assert_eq!(read.known_ends(&upstream), Some((10, &[(1, 30)].into())));
+    }
+
+    #[test]
+    fn ledgers_are_frozen_and_replace_known_ends() {
+        let golden = include_bytes!("../../tests/golden/state/v1.control_ledgers");
+        let ends = include_bytes!("../../tests/golden/state/v1.control_ends");
+        let (upstream, _) = topic();
+        let mut state = ControlState::decode(ends, "x").unwrap();
+        let saved =
+            TopicLedgers { created_at: 10, ledgers: [(0, vec![1, 2]), (1, vec![3])].into() };
+        state.set_ledgers(&upstream, saved.clone());
+        assert!(state.encode() == golden, "{:?}", state.encode());
+        let read = ControlState::decode(golden, "x").unwrap();
+        assert_eq!((read.ledgers(&upstream), read.known_ends(&upstream)), (Some(&saved), None));
     }
 
     #[test]

@@ -16,8 +16,9 @@ use crate::iggy_wire::{Polled, Reply, Request};
 use crate::sim::cluster::Cluster;
 
 /// A lookup does not identify a log. The daemon has this many microseconds to poll a log that it
-/// sees for the first time, or whose growth a lookup has shown.
-pub const IDENTIFY_TIME: u64 = 1_000_000;
+/// sees for the first time, or whose growth a lookup has shown. A feed that has just stopped
+/// copying makes its first look after two seconds at most.
+pub const IDENTIFY_TIME: u64 = 2_200_000;
 /// The daemon has this many microseconds to save what it has seen. A kill may undo a younger look.
 pub const SAVE_TIME: u64 = 2_000_000;
 

@@ -246,10 +246,17 @@ impl ClusterSurvey {
             let known_scope = std::mem::replace(&mut node.scope, round.scope.clone());
             node.asked = Some((self.round_number, now));
             node.is_in_flight = true;
+            let mut known =
+                node.inventory.clone().filter(|_| !is_full && known_scope == round.scope);
+            // Messages that have come and gone have left the counters as they were.
+            for (name, _) in self.wanted_starts.keys() {
+                let topic = known.as_mut().and_then(|it| Arc::make_mut(it).topics.get_mut(name));
+                topic.into_iter().for_each(|topic| topic.is_stable = false);
+            }
             inspections.push(Inspection {
                 address: node.view.address.clone(),
                 scope: round.scope.clone(),
-                known: node.inventory.clone().filter(|_| !is_full && known_scope == round.scope),
+                known,
                 asks_roster: round.asks_rosters,
             });
         }
@@ -337,7 +344,7 @@ impl ClusterSurvey {
         }
         let is_complete = is_late || !self.nodes.iter().any(is_awaited);
         let Some(round) = self.round.take_if(|_| is_complete) else { return false };
-        self.conclude(&round, &votes, heard);
+        self.conclude(now, &round, &votes, heard);
         // It takes two rounds to find a node that is behind.
         self.is_hurried |= self.ended_at.replace(now).is_none();
         true
@@ -358,7 +365,7 @@ impl ClusterSurvey {
         (votes, heard)
     }
 
-    fn conclude(&mut self, round: &Round, votes: &[Vote], heard: usize) {
+    fn conclude(&mut self, now: Millis, round: &Round, votes: &[Vote], heard: usize) {
         let has_majority = heard >= self.roster.majority();
         let leader_name = self.elect(votes).filter(|_| has_majority);
         let is_leader =
@@ -392,6 +399,12 @@ impl ClusterSurvey {
             is_leader_silent || failures.any(|at| round.began_at.since(at) < ELECTION_PERIOD);
         let as_of = self.date_evidence(round, votes, hidden_period(may_be_electing));
         self.update_evidence(round, heard, as_of);
+        if let Evidence::Majority(majority) = &mut self.view.evidence
+            && has_moved
+            && self.view.in_use.is_some()
+        {
+            majority.moved_at = Some(now);
+        }
         self.view.in_use = self.choice.chosen().cloned();
         self.view.node_count = node_count;
         let shown = self.nodes.iter().filter(|node| self.is_shown(node));
@@ -564,6 +577,7 @@ impl ClusterSurvey {
                 as_of,
                 is_current: true,
                 steady_for: self.steady.as_ref().map(|(_, since)| round.began_at.since(*since)),
+                moved_at: view.evidence.majority().and_then(|earlier| earlier.moved_at),
                 scope: round.scope.clone(),
                 topics: self.agreed.clone(),
             });

@@ -77,6 +77,8 @@ pub(crate) struct MajorityTopics {
     /// For how long the majority has had one leader, while the same node was in use. It is `None`
     /// without a leader, because the nodes may then hold messages that they do not show yet.
     pub steady_for: Option<Duration>,
+    /// When the readers last went over to another node, whose logs may be others.
+    pub moved_at: Option<Millis>,
     pub scope: Arc<TopicScope>,
     pub topics: Arc<BTreeMap<TopicName, AgreedTopic>>,
 }
@@ -123,6 +125,13 @@ impl Evidence {
     pub fn date_end(&self, name: &TopicName, created_at: u64, seen_at: Millis) -> Option<Millis> {
         let is_other_log = |topic: &AgreedTopic| topic.created_at > created_at || topic.is_disputed;
         self.date(name, seen_at).filter(|_| !self.topic(name).is_some_and(is_other_log))
+    }
+
+    /// Whether a date from [`Evidence::date_end`] is one of the node in use. A node that the
+    /// readers have left, or that follows no leader of the majority, may have an ended log of the
+    /// same length.
+    pub fn is_of_node_in_use(&self, date: Millis) -> bool {
+        self.majority().is_none_or(|it| it.steady_for.is_some() && it.moved_at <= Some(date))
     }
 
     /// Takes the time at which one node has lacked a partition, and returns the time at which the

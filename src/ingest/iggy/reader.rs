@@ -196,7 +196,7 @@ impl Reader {
     }
 
     /// The append time of the latest message that the reader's own polls have brought.
-    pub(crate) fn append_time(&self) -> Option<AppendTime> {
+    fn append_time(&self) -> Option<AppendTime> {
         let reply = self.anchor.latest().filter(|it| it.next_offset <= self.cursor)?;
         Some(AppendTime { offset: reply.next_offset.checked_sub(1)?, micros: reply.appended_at.0 })
     }

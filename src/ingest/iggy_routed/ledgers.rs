@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::advice::report;
 use super::position::{Basis, PartitionCursor, TopicPosition};
 use crate::batch::TopicName;
-use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::iggy_wire::{PartitionInfo, Polled, TopicInfo};
 use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause, POSSIBLE_GAP, Passing};
 use crate::ingest::iggy::log_identity::{KnownLog, Observer, ShownLog, Verdict};
 use crate::ingest::io::{Action, SourceCtx};
@@ -119,12 +119,20 @@ impl TopicLedgers {
                 Some(cause @ LossCause::Deleted) if matches!(verdict, Verdict::Ended(_)) => {
                     close(cx, name, ledger, cause);
                 }
+                // No reader will come soon, and the next log may end too.
+                Some(cause) if cx.is_idle && balance.has_other_log() => {
+                    close(cx, name, ledger, cause);
+                }
                 _ => _ = report_losses(cx, name, ledger),
             }
             if balance != before && ledger.knows_more_than(saved.cursor(id).next) {
                 cx.request(Action::Save);
             }
         }
+    }
+
+    pub fn observe_arrival(&mut self, polled: &Polled) {
+        self.by_partition.entry(polled.partition).and_modify(|it| it.observe_arrival(polled));
     }
 
     /// Takes the reply to a poll of the reader.

@@ -199,6 +199,9 @@ impl RoutedMirror {
         };
         let now = now.mono;
         self.upstream.long_round_trip = self.window.long_round_trip();
+        if let Purpose::Upstream(request) | Purpose::Range(request) = purpose {
+            self.upstream.count_arrival(request, &reply.0);
+        }
         match (purpose, reply.0) {
             (Purpose::Upstream(request), answer) => {
                 self.window.queue_answer(QueuedAnswer { request, asked_at, answer })
@@ -516,7 +519,7 @@ impl Source for RoutedMirror {
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
-        self.lag().map(|(_, as_of)| as_of)
+        self.lag().map(|(_, as_of)| as_of).filter(|at| self.upstream.is_of_node_in_use(*at))
     }
 
     fn status(&self, _: Millis) -> SourceStatus {

@@ -375,8 +375,9 @@ impl PartitionReader {
             self.has_tried_anchor = true;
         }
         let is_below_start = cursor.basis == Basis::LogStart && first.offset < cursor.next;
-        if first.offset > cursor.next || is_below_start || tie != Tie::Later || self.jump.is_some()
-        {
+        let lacks_anchor = tie == Tie::Overlap && first.offset == cursor.next;
+        let is_tied = tie != Tie::Later && !lacks_anchor;
+        if first.offset > cursor.next || is_below_start || is_tied || self.jump.is_some() {
             return None;
         }
         let seen = seen();
@@ -536,6 +537,7 @@ impl PartitionReader {
                 _ => PollOutcome::Hole(earliest),
             },
             (Some(earliest), _) if earliest == next => short,
+            (Some(_), _) if cursor.basis == Basis::LogStart => PollOutcome::Doubtful(shown),
             (Some(_), Some(found)) if lacks_last => {
                 not_expired(ShownLog::new(last_read, None, found))
             }

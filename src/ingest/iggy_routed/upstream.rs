@@ -329,7 +329,8 @@ impl UpstreamSession {
                 let seen = balance.end.max(evidence.end(name, created_at, id));
                 // The messages of a log that is too short may all be new.
                 let is_short = end < cursor.next && cursor.basis != Basis::Configured;
-                if is_short || partition.is_contradicted() || balance.ending.is_some() {
+                let has_other_log = balance.ending.is_some() || balance.later_end > 0;
+                if is_short || partition.is_contradicted() || has_other_log {
                     return None;
                 }
                 let end = if cursor.awaits_time() { end } else { end.max(seen) };
@@ -338,6 +339,11 @@ impl UpstreamSession {
             }
         }
         (lag > 0 || evidence.is_current()).then_some((lag, as_of))
+    }
+
+    /// Whether the node in use has confirmed the lag that has this date.
+    pub fn is_of_node_in_use(&self, date: Millis) -> bool {
+        self.nodes.evidence().is_of_node_in_use(date)
     }
 
     /// The first topic or partition that is waited for.

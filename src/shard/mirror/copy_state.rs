@@ -81,7 +81,7 @@ impl CopyState<'_> {
             );
         } else if !is_begun {
             // The first messages of a log that continues or repeats the copy are no loss.
-            let start = if repeats.is_empty() { at.log_start } else { 0 };
+            let start = if repeats.is_empty() { at.log_start.min(at.offset) } else { 0 };
             let expired = self.history.begin_reading(start, ctx.now.mono);
             let owed_from = expired.filter(LogLoss::is_certain).map(|loss| loss.first);
             self.checkpoint.mark_outdated_gaps(upstream);

@@ -19,7 +19,9 @@ use super::copying::{bad_record, send, staging};
 use super::event::MirrorEvent;
 use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
-use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
+use super::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, is_upstream, retry_later,
+};
 use super::report::FeedReporter;
 use super::resuming::kept_copy::KeptCopyCheck;
 use super::resuming::resume::Resume;
@@ -456,7 +458,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history_mut().handle_resumed(&parts.checkpoint, ctx.now.mono);
+        parts.upstream.history_mut().handle_resumed(&parts.checkpoint, ctx);
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
@@ -513,6 +515,12 @@ impl Feed {
                 self.poller.is_lookup_in_flight = false;
             }
             _ => {}
+        }
+        if let Some(Ok(Reply::Polled(polled))) = &reply
+            && is_upstream(waiter.purpose)
+        {
+            let history = self.parts.upstream.history_mut();
+            history.ledger_at(&self.parts.checkpoint).observe_arrival(polled);
         }
         if let Some(reply) = reply.filter(|_| is_current) {
             let flow = self.dispatch_reply(ctx, conn, waiter.purpose, reply);

@@ -26,7 +26,7 @@ use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
 use crate::sabotage::Sabotage;
-use crate::shard::event::FeedSpec;
+use crate::shard::event::{FeedSpec, Output};
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
@@ -253,13 +253,16 @@ impl UpstreamHistory {
     }
 
     /// Returns the verdict on a poll of the log that is `known`.
-    pub fn judge_poll(&mut self, ctx: &Ctx<'_>, known: &KnownLog, shown: ShownLog) -> Verdict {
+    pub fn judge_poll(&mut self, ctx: &mut Ctx<'_>, known: &KnownLog, shown: ShownLog) -> Verdict {
         let by = self.node.observer(ctx.conns);
         self.ledger.observe_reply(shown, known.witness, &by, ctx.now.mono);
         let verdict = self.judge.observe(known, &Observation::Poll(shown), &by, ctx.now.mono);
         if matches!(verdict.likely_ending(), Some(Ending::Rewritten(_))) {
             // The lookups that confirm the verdict describe the next log.
             self.ledger.observe_other_log(u64::MAX);
+        }
+        if verdict.awaits_comparison() {
+            ctx.outputs.push(self.node.comparison_request(known.partition));
         }
         let is_below_start = shown.first.is_some_and(|first| first.offset < self.witness.start);
         if verdict == Verdict::Continue && is_below_start {
@@ -294,6 +297,20 @@ impl UpstreamHistory {
             }
             _ => {}
         }
+    }
+
+    /// If that poll has not returned the witness, returns the request for a node that has it. A
+    /// node that lacks the first messages of a new log would otherwise hide a purge.
+    pub fn doubt_missing_anchor(
+        &self,
+        checkpoint: &MirrorCheckpoint,
+        conns: &Conns,
+        shown: ShownLog,
+    ) -> Option<Output> {
+        let known = self.known_log(checkpoint);
+        let is_missing = shown.first.is_none_or(|first| first.offset > shown.from);
+        let is_confirmed = self.node.observer(conns).confirms_start(&known, shown.from + 1);
+        (is_missing && !is_confirmed).then(|| self.node.comparison_request(known.partition))
     }
 
     /// Returns whether a feed that does not copy must poll the head of a later log.
@@ -619,14 +636,16 @@ impl UpstreamHistory {
     }
 
     /// Records that a resume has found the copied log, or has begun to copy another.
-    pub fn handle_resumed(&mut self, checkpoint: &MirrorCheckpoint, now: Millis) {
+    pub fn handle_resumed(&mut self, checkpoint: &MirrorCheckpoint, ctx: &Ctx<'_>) {
+        let now = ctx.now.mono;
         let position = checkpoint.position();
         if self.topic.row().is_some_and(|row| row.start() >= position)
             && self.balance().ending.is_some()
+            && self.node.observer(ctx.conns).confirms_start(&self.known_log(checkpoint), position)
         {
             self.ledger_at(checkpoint).observe_start(position, now);
         }
-        if self.balance().is_closed {
+        if self.balance().is_closed && position == 0 {
             self.begin_reading(0, now);
         }
     }
@@ -765,13 +784,12 @@ impl UpstreamHistory {
     /// returned the old one. The policy `follow` also checks a log that was empty when its copy
     /// began, because another mirror may be refilling it with the old messages.
     pub fn check_start(&mut self, checkpoint: &MirrorCheckpoint, ctx: &mut Ctx<'_>) -> Flow {
-        let follows_old_copy = checkpoint.state_entry().epoch > 0
-            && checkpoint.position() == 0
-            && checkpoint.expected_destination_end() > Some(0);
-        if follows_old_copy && self.node.observer(ctx.conns).may_show_ended_log() {
+        let follows_old_log = checkpoint.state_entry().epoch > 0 && checkpoint.position() == 0;
+        if follows_old_log && self.node.observer(ctx.conns).may_show_ended_log() {
             let detail = "the copy of a new upstream log has not begun".to_owned();
             return self.node.await_majority(ctx, ctx.now.mono, detail);
         }
+        let follows_old_copy = follows_old_log && checkpoint.expected_destination_end() > Some(0);
         let is_checked =
             !self.follows_changes() || std::mem::replace(&mut self.is_start_checked, true);
         if is_checked || !follows_old_copy {

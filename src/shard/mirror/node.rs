@@ -61,6 +61,13 @@ impl UpstreamNode {
         retry_later(reason, detail)
     }
 
+    /// Asks the control thread to look the topic up at every node soon.
+    pub fn comparison_request(&self, partition: u32) -> Output {
+        let cluster = self.plan.from.key.clone();
+        let topic = self.topic.clone();
+        Output::ToControl(ShardMessage::CompareStarts { cluster, topic, partition })
+    }
+
     /// Returns the status to wait in, unless the whole cluster has no message below `start`. The
     /// control thread then looks for a node that has more.
     pub fn doubt_start(
@@ -72,11 +79,7 @@ impl UpstreamNode {
         if self.observer(ctx.conns).confirms_start(known, start) {
             return None;
         }
-        ctx.outputs.push(Output::ToControl(ShardMessage::CompareStarts {
-            cluster: self.plan.from.key.clone(),
-            topic: self.topic.clone(),
-            partition: known.partition,
-        }));
+        ctx.outputs.push(self.comparison_request(known.partition));
         let detail = format!("the upstream log has no message below offset {start}");
         Some(self.describe_doubt(ctx, ctx.now.mono, detail))
     }

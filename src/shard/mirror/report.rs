@@ -142,6 +142,7 @@ impl<'a> FeedReporter<'a> {
         let MirrorFeedComponents { config, upstream, .. } = self.parts;
         let ended_at = self.cut_over_at().or(self.absent_at(clusters));
         let polled_at = self.date_end(clusters, upstream.reader().end_confirmed_at());
+        let polled_at = polled_at.filter(|at| self.evidence(clusters).is_of_node_in_use(*at));
         (&config.plan.key, ended_at.or(polled_at))
     }
 

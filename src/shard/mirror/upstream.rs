@@ -187,7 +187,7 @@ impl Upstream {
             < confirmed_at
             && self.reader.reported_end() == cursor;
         if (has_moved && has_queued_records) || is_confirmed {
-            let appended = self.reader.append_time().filter(|_| has_queued_records);
+            let appended = self.history.ledger().last_accepted().filter(|_| has_queued_records);
             self.history.handle_read(checkpoint, ctx, self.reader.end(), appended);
         }
     }

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use super::{ControlState, Recopy};
 use crate::batch::TopicName;
 use crate::statefile::FeedState;
@@ -25,8 +27,10 @@ pub(crate) enum Fact {
     },
     /// The positions that a reset has forgotten, so that a later start beyond them becomes a gap.
     Forgotten(TopicOffsets),
-    /// The end offsets of the partitions that have no position.
+    /// The end offsets of the partitions that have no position, as releases up to 0.8.0 saved them.
     KnownEnds(TopicOffsets),
+    /// The ledgers of the partitions that have no position, or have only just got one.
+    Ledgers(TopicLedgers),
     /// An operator's orders, by partition.
     Recopy(BTreeMap<u32, Recopy>),
     /// When a deleted topic was retired.
@@ -44,12 +48,20 @@ pub(crate) struct TopicOffsets {
     pub offsets: BTreeMap<u32, u64>,
 }
 
+/// Encoded ledgers by partition, and the creation time of the topic that was seen last.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TopicLedgers {
+    pub created_at: u64,
+    pub ledgers: BTreeMap<u32, Vec<u8>>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FactKind {
     FirstListing,
     FormerDestination,
     Forgotten,
     KnownEnds,
+    Ledgers,
     Recopy,
     Retired,
     Leftover(LeftoverKind),
@@ -74,6 +86,7 @@ impl Fact {
             Fact::FormerDestination { .. } => FactKind::FormerDestination,
             Fact::Forgotten(_) => FactKind::Forgotten,
             Fact::KnownEnds(_) => FactKind::KnownEnds,
+            Fact::Ledgers(_) => FactKind::Ledgers,
             Fact::Recopy(_) => FactKind::Recopy,
             Fact::Retired(_) => FactKind::Retired,
             Fact::Leftover(leftover) => FactKind::Leftover(leftover.kind),
@@ -95,7 +108,10 @@ impl FactKind {
     /// Whether such a fact is a *remnant*: it is what remains of a topic, and outlasts a reset.
     pub fn is_remnant(self) -> bool {
         match self {
-            FactKind::FirstListing | FactKind::FormerDestination | FactKind::SeenTopics => false,
+            FactKind::FirstListing
+            | FactKind::FormerDestination
+            | FactKind::Ledgers
+            | FactKind::SeenTopics => false,
             FactKind::Forgotten
             | FactKind::KnownEnds
             | FactKind::Recopy
@@ -171,17 +187,21 @@ impl ControlState {
         }
     }
 
-    /// Replaces them, and returns whether that has changed anything.
-    pub fn set_known_ends(
-        &mut self,
-        upstream: &TopicName,
-        created_at: u64,
-        offsets: BTreeMap<u32, u64>,
-    ) -> bool {
-        if offsets.is_empty() {
-            return self.remove_fact(&FactKind::KnownEnds.of(upstream));
+    pub fn ledgers(&self, upstream: &TopicName) -> Option<&TopicLedgers> {
+        match self.fact(&FactKind::Ledgers.of(upstream))? {
+            Fact::Ledgers(saved) => Some(saved),
+            _ => None,
         }
-        self.set_fact(upstream, Fact::KnownEnds(TopicOffsets { created_at, offsets }))
+    }
+
+    /// Replaces the ledgers and the known ends, and returns whether that has changed anything.
+    pub fn set_ledgers(&mut self, upstream: &TopicName, saved: TopicLedgers) -> bool {
+        let had_ends = self.remove_fact(&FactKind::KnownEnds.of(upstream));
+        let has_changed = match saved.ledgers.is_empty() {
+            true => self.remove_fact(&FactKind::Ledgers.of(upstream)),
+            false => self.set_fact(upstream, Fact::Ledgers(saved)),
+        };
+        had_ends || has_changed
     }
 
     pub fn recopy(&self, upstream: &TopicName, partition: u32) -> Option<Recopy> {

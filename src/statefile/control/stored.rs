@@ -26,9 +26,10 @@ pub(super) const VERSION: u32 = 1;
 
 /// The word of each kind in its reserved name, which is also its tag. The two kinds that are
 /// missing here have none.
-const WORDS: [(FactKind, &str); 10] = [
+const WORDS: [(FactKind, &str); 11] = [
     (FactKind::Forgotten, "forgotten"),
     (FactKind::KnownEnds, "ends"),
+    (FactKind::Ledgers, "ledgers"),
     (FactKind::Recopy, "recopy"),
     (FactKind::Retired, "retired"),
     (FactKind::Leftover(LeftoverKind::Messages), "leftover_messages"),
@@ -102,6 +103,7 @@ impl Fact {
             Fact::Leftover(Leftover { created_at, ends, appended_before, .. }) => {
                 start(appended_before.0, Some(*created_at), ends.clone())
             }
+            Fact::Ledgers(ledgers) => StoredFact::Tagged(to_bytes(ledgers)),
             Fact::SeenTopics(seen) => StoredFact::Tagged(to_bytes(seen)),
             Fact::Departures(departures) => StoredFact::Tagged(to_bytes(departures)),
         }
@@ -109,6 +111,7 @@ impl Fact {
 
     fn from_tagged(kind: FactKind, content: &[u8]) -> Result<Option<Fact>, DecodeError> {
         Ok(match kind {
+            FactKind::Ledgers => Some(Fact::Ledgers(postcard::from_bytes(content)?)),
             FactKind::SeenTopics => Some(Fact::SeenTopics(postcard::from_bytes(content)?)),
             FactKind::Departures => Some(Fact::Departures(postcard::from_bytes(content)?)),
             _ => None,
@@ -132,7 +135,10 @@ impl Fact {
                 ends: offsets,
                 appended_before: UnixMicros(seen_at),
             }),
-            FactKind::SeenTopics | FactKind::Departures | FactKind::Discarded => return None,
+            FactKind::Ledgers
+            | FactKind::SeenTopics
+            | FactKind::Departures
+            | FactKind::Discarded => return None,
         })
     }
 }

@@ -60,6 +60,7 @@ impl Trial {
     /// For `millis`, the daemon reaches only the node that has failed.
     pub fn hide_majority(&mut self, millis: u64) {
         self.tell("upstream's majority is out of reach");
+        self.sim.world.sightings.handle_interruption(self.sim.world.agenda.wall());
         let healthy = self.sim.world.clusters[EAST].core.healthy_nodes();
         healthy.iter().for_each(|node| self.sim.hide_node(EAST, *node));
         self.run_for(millis);

@@ -76,6 +76,8 @@ struct Life {
     creation: usize,
     began_at: u64,
     content: Content,
+    /// The messages before this one were first written to earlier logs.
+    first_serial: Serial,
     /// When retention has raised the start, and to which offset.
     trims: Vec<(u64, u64)>,
     /// The offset after the last message that was copied or unwanted when the log ended.
@@ -112,6 +114,8 @@ pub struct Oracle {
     written: usize,
     /// Whether an old message has been appended or restored after newer ones.
     has_returned_messages: bool,
+    /// Whether upstream has returned from a crash or a restore.
+    has_recovered: bool,
     /// The true losses that the logs do not show: uncopied messages that have returned in a later
     /// log, and the messages of other partitions.
     pub other_losses: u64,
@@ -127,6 +131,7 @@ impl Oracle {
             creation: 0,
             began_at: now,
             content,
+            first_serial: 0,
             trims: Vec::new(),
             final_position: 0,
             untraceable_below: 0,
@@ -138,6 +143,7 @@ impl Oracle {
             unwanted: BTreeSet::new(),
             written: 0,
             has_returned_messages: false,
+            has_recovered: false,
             other_losses: 0,
             has_restored_state: false,
             repeats: Repeats::default(),
@@ -198,6 +204,7 @@ impl Oracle {
         for entry in content.held().filter(|entry| !held.contains(&entry.serial)) {
             self.handle_return(entry.serial);
         }
+        self.has_recovered |= origin == Origin::Recovery;
         self.repeats.has_false_new_log |= origin == Origin::Recovery;
         let position = self.position(self.life());
         self.life_mut().final_position = position;
@@ -208,6 +215,7 @@ impl Oracle {
             creation,
             began_at: now,
             content,
+            first_serial: self.written,
             trims,
             final_position: 0,
             untraceable_below,
@@ -229,6 +237,8 @@ impl Oracle {
     }
 
     pub fn handle_retention(&mut self, log_start: u64, now: u64) {
+        // A restored state may not have compared the copies of these messages yet.
+        self.repeats.may_overcount |= self.has_restored_state;
         let life = self.life_mut();
         life.content.log_start = log_start;
         life.trims.push((now, log_start));
@@ -244,7 +254,9 @@ impl Oracle {
             return;
         }
         assert!(is_first_copy, "a message is copied twice: {}", self.describe(serial));
-        if !self.has_returned_messages {
+        // A log that has returned from a crash may count as a later one, which is owed from 0.
+        let is_owed_again = self.has_recovered && self.unwanted.contains(&serial);
+        if !self.has_returned_messages && !is_owed_again {
             assert!(is_newest, "a message is copied out of order: {}", self.describe(serial));
             assert!(
                 !self.unwanted.contains(&serial),
@@ -281,8 +293,14 @@ impl Oracle {
         }
     }
 
-    /// Checks a lag of 0, on which a cutover relies.
-    pub fn check_lag(&self, sightings: &Sightings, ledger: &LossLedger, report: &Report) {
+    /// Checks a lag of 0, on which a cutover relies. The daemon has been running `since` that time.
+    pub fn check_lag(
+        &self,
+        sightings: &Sightings,
+        ledger: &LossLedger,
+        report: &Report,
+        since: u64,
+    ) {
         let (Some(0), Some(as_of)) = (report.lag, report.lag_as_of) else { return };
         if let Some(entry) = self.waiting().next() {
             let message = self.describe(entry.serial);
@@ -291,7 +309,8 @@ impl Oracle {
             assert!(as_of <= held_since, "a lag of 0 hides {message}: {report:?}");
         }
         // The report of an ended log may wait for the news of a rename, or for a majority.
-        if report.condition.status == Status::Running && as_of > self.life().began_at + NOTICE {
+        let due_at = since.max(self.life().began_at) + NOTICE;
+        if report.condition.status == Status::Running && as_of > due_at {
             let uncopied = self.uncopied(sightings, as_of).len() as u64;
             let lost = total(ledger);
             assert!(uncopied <= lost, "too few losses: {lost} of {uncopied}, beside a lag of 0");
@@ -345,11 +364,18 @@ impl Oracle {
         last.map_or(0, |entry| entry.offset + 1)
     }
 
+    /// Whether the mirror has had a position in this log. A message that an earlier log had too
+    /// does not show that.
+    fn has_position(&self, life: &Life) -> bool {
+        let mut own = life.content.entries.iter().filter(|it| it.serial >= life.first_serial);
+        own.any(|entry| !self.is_outstanding(entry.serial))
+    }
+
     /// `seen - owed_from - copied` of all logs, by the looks before `time`.
     fn uncopied(&self, sightings: &Sightings, time: u64) -> BTreeSet<Serial> {
         let mut owed: Vec<(usize, Range<u64>)> = Vec::new();
         let is_known =
-            |log: &usize| !sightings.looks(*log).is_empty() || self.position(&self.lives[*log]) > 0;
+            |log: &usize| !sightings.looks(*log).is_empty() || self.has_position(&self.lives[*log]);
         for log in (0..self.lives.len()).filter(is_known) {
             let mut owed_from = self.lives[log].untraceable_below;
             if let Some((previous, offsets)) = owed.last_mut()

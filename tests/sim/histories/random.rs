@@ -354,6 +354,49 @@ fn a_short_log_has_no_lag_of_0_although_a_longer_one_was_seen() {
 }
 
 #[test]
+fn a_copy_that_has_not_begun_keeps_its_ledger_across_a_restart() {
+    [393, 1249, 1866, 2253, 3974, 8440].into_iter().for_each(|it| run_seed(Engine::Plain, it));
+}
+
+#[test]
+fn the_expired_head_of_a_log_that_precedes_the_first_position_is_reported() {
+    [4205, 7802, 8714, 9076].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn the_end_in_a_reply_that_is_never_used_is_counted() {
+    [2693, 2764, 2879, 4837].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [1386, 1878].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn a_crash_that_takes_the_messages_of_a_later_log_is_reported() {
+    [3379, 7736].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [2049, 2641, 8241].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn a_rewritten_log_is_noticed_although_its_last_message_was_read_ahead() {
+    [2997, 4462, 7538].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn a_node_that_has_missed_a_purge_confirms_no_lag_and_causes_no_second_copy() {
+    [1120, 5983, 6655, 7696].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [849, 9401].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
+fn messages_that_come_and_go_between_two_comparisons_do_not_block_the_copy() {
+    [Engine::Plain, Engine::Routed].into_iter().for_each(|engine| run_seed(engine, 2005));
+}
+
+#[test]
+fn a_partition_that_was_added_again_and_has_lost_the_anchor_is_copied_once() {
+    run_seed(Engine::Routed, 2396);
+}
+
+#[test]
 fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
     [1031, 1064, 1254].into_iter().for_each(|seed| run_pinned_seed(Engine::Routed, seed));
 }

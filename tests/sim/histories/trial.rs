@@ -99,6 +99,8 @@ pub struct Trial {
     pub commands: usize,
     /// Since when the mirror has been able to ask a healthy upstream, in microseconds.
     watching_since: u64,
+    /// When the daemon was last started, in microseconds.
+    started_at: u64,
     /// The destination's offsets below this one are checked.
     checked_end: u64,
     /// The status that the story has told last.
@@ -126,6 +128,7 @@ impl Trial {
             disguises: 0,
             commands: 0,
             watching_since: now,
+            started_at: now,
             checked_end: 0,
             told_status: None,
         }
@@ -189,6 +192,7 @@ impl Trial {
     pub fn start(&mut self) {
         if self.sim.daemon.is_none() {
             self.sim.start();
+            self.started_at = self.sim.world.agenda.wall();
             self.interrupt_watching();
         }
     }
@@ -366,7 +370,8 @@ impl Trial {
         let is_stopped = report.as_ref().is_some_and(Report::is_stopped);
         if let Some(report) = &report {
             self.tell_status(report);
-            self.oracle.check_lag(&self.sim.world.sightings, &self.sim.world.losses, report);
+            let world = &self.sim.world;
+            self.oracle.check_lag(&world.sightings, &world.losses, report, self.started_at);
             let has_cause =
                 self.oracle.ended_logs() + self.disguises > 0 || self.oracle.other_losses > 0;
             assert!(has_cause || !is_stopped, "a stop without a cause: {:?}", report.condition);

@@ -42,6 +42,8 @@ pub(super) struct Endings {
     /// The topics that the current sweep has yet to look up.
     sweep: Vec<TopicPlan>,
     next_sweep_at: Millis,
+    /// The topics with a feed that has stopped before it had a position.
+    stopped: BTreeSet<TopicPlan>,
 }
 
 impl Endings {
@@ -49,6 +51,20 @@ impl Endings {
     pub fn handle_listed(&mut self, began_at: UnixMicros) {
         for loss in &mut self.pending {
             loss.awaits_listing &= began_at < loss.found_at.wall;
+        }
+    }
+
+    /// Whether a loss waits for a listing, which may show that the topic was only renamed.
+    pub fn awaits_listing(&self) -> bool {
+        self.pending.iter().any(|loss| loss.awaits_listing)
+    }
+
+    /// Takes the report of a feed that has no position, or that has just got one.
+    pub fn handle_feed(&mut self, topic: &ProvisionedTopic, has_stopped: bool) {
+        if has_stopped {
+            self.stopped.insert(topic.name.clone());
+        } else if topic.added.is_subset(&topic.positioned) {
+            self.stopped.remove(&topic.name);
         }
     }
 
@@ -86,7 +102,7 @@ impl Provisioner {
     /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
     /// be older than an earlier one, which would look like a purge.
     pub(super) fn count_lookup(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
-        let is_held_up = self.is_held_up();
+        let is_held_up = self.is_held_up(name);
         let Some(topic) = self.topics.get_mut(name) else { return };
         topic.uncopied.is_held_up = is_held_up;
         // Discovery decides when its topics count as deleted.
@@ -121,15 +137,17 @@ impl Provisioner {
         let shown = shown_log(0, 0, polled, &polled.scan(Verify::FramingOnly).unwrap_or_default());
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
         ledger.observe_reply(shown, Witness::default(), &by, now.mono);
-        if let Some(head) = ledger.later_head() {
-            self.rounds.records.save_head(name, id, head);
-        }
         self.collect_endings(now, name, true);
         self.topics.get_mut(name).into_iter().for_each(|topic| topic.uncopied.handle_head(id));
     }
 
+    /// Whether the copy of this topic cannot begin.
+    pub(super) fn is_held_up(&self, name: &TopicPlan) -> bool {
+        self.are_all_held_up() || self.endings.stopped.contains(name)
+    }
+
     /// Whether a pause or the destination keeps all copies from beginning.
-    fn is_held_up(&self) -> bool {
+    fn are_all_held_up(&self) -> bool {
         self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some()
     }
 
@@ -167,6 +185,11 @@ impl Provisioner {
             topic.uncopied.unreported_endings += 1;
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
             let is_replaced = matches!(cause, LossCause::Replaced | LossCause::Displaced);
+            if let Some(discovery) = self.discovery.as_mut().filter(|_| is_replaced) {
+                self.watched.forget_listing(&name.upstream.stream);
+                discovery.list_again(&name.upstream.stream);
+                discovery.hurry(now);
+            }
             self.endings.pending.push(PendingLoss {
                 name: name.clone(),
                 found_at: now,
@@ -249,7 +272,8 @@ impl Provisioner {
 
     /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.
     pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
-        if !self.is_held_up() || self.is_cut_over || self.in_flight.is_full() {
+        let is_held_up = self.are_all_held_up() || !self.endings.stopped.is_empty();
+        if !is_held_up || self.is_cut_over || self.in_flight.is_full() {
             return Err(Millis::NEVER);
         }
         let retry_at = self.rounds.link(Side::Upstream).retry_at;
@@ -279,6 +303,7 @@ impl Provisioner {
             || (self.lists_now() && topic.positioned.len() < listed_count)
             || self.deleted.predecessor(&topic.name).is_some();
         let is_copied = !topic.is_held
+            && self.is_held_up(&topic.name)
             && topic.step != ProvisionStep::Ended
             && !self.rounds.is_skipped(&topic.name)
             && !self.deleted.contains(&topic.name);

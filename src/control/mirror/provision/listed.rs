@@ -16,8 +16,8 @@ use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::v08::CreationTime;
 use crate::status::losses::Loss;
 use crate::status::problem::TO_DO;
-use crate::status::reason;
 use crate::status::report::{CopyVerdict, FeedMap, FeedReport};
+use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
 impl Provisioner {
@@ -55,7 +55,7 @@ impl Provisioner {
     fn active_discovery(&mut self) -> Option<&mut Discovery> {
         let records = &self.rounds.records;
         let fixes_start = !records.starts_at_earliest() && records.first_listing().is_none();
-        let is_active = self.lists_now() || fixes_start;
+        let is_active = self.lists_now() || fixes_start || self.endings.awaits_listing();
         self.discovery.as_mut().filter(|_| is_active)
     }
 
@@ -222,6 +222,9 @@ impl Provisioner {
         let seen = feed.upstream_end.max(feed.counters.messages);
         if has_position && topic.positioned.insert(feed.partition) {
             self.endings.handle_position(topic, feed.partition, seen);
+            self.endings.handle_feed(topic, false);
+        } else if !has_position {
+            self.endings.handle_feed(topic, feed.condition.status == Status::Error);
         }
         if self.deleted.has_dormant_feeds(&topic.name) {
             return;
@@ -238,6 +241,7 @@ impl Provisioner {
             }
         } else if has_position {
             topic.uncopied.hand_over(feed.partition);
+            self.rounds.records.save_backlogs(topic, false);
         } else {
             topic.uncopied.record_shown_end(feed.partition, feed.upstream_end);
         }

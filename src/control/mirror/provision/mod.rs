@@ -191,8 +191,10 @@ impl Provisioner {
             topic.is_discovered = discovered;
             if let Some(start) = records.start_of(&topic.name) {
                 topic.recall(start);
-                topic.uncopied = UncopiedLogs::restored(records, &topic.name, start);
-                topic.bearers.insert(topic.uncopied.topic_created_at);
+            }
+            if let Some(uncopied) = UncopiedLogs::restored(records, &topic.name) {
+                topic.bearers.insert(uncopied.topic_created_at);
+                topic.uncopied = uncopied;
             }
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
         }
@@ -798,15 +800,16 @@ impl Provisioner {
         }
         let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
+        let is_held_up = self.is_held_up(key);
+        let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.records.handle_topic(topic);
         if let Some(start) = self.rounds.records.start_of(key) {
             for (partition, ledger) in &mut topic.uncopied.ledgers {
-                start.offsets.get(partition).inspect(|offset| ledger.fix_start(**offset));
+                let is_earliest = !self.rounds.records.skips_messages();
+                start.offsets.get(partition).inspect(|it| ledger.fix_start(**it, is_earliest));
             }
-            let is_held_up =
-                self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
-            self.rounds.records.save_backlogs(topic, is_held_up);
         }
+        self.rounds.records.save_backlogs(topic, is_held_up);
         self.endings.continue_sweep(topic);
         if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
             // The loss in a failover counts from this lookup.

@@ -332,26 +332,6 @@ impl ControlRecords {
         self.initial == InitialOffset::Latest || self.start_time.is_some()
     }
 
-    /// Saves the head of a log as the append time of its start, if the copy will begin there. No
-    /// message before the start is newer, so that time also dates the start. A newer head below the
-    /// start belongs to the next log, which is owed from offset 0.
-    pub(super) fn save_head(&mut self, name: &TopicPlan, partition: u32, head: AppendTime) {
-        let skips = self.skips_messages();
-        let Some(start) = self.state.starts.get_mut(&pair(name)).filter(|_| !skips) else { return };
-        let Some(offset) = start.offsets.get_mut(&partition) else { return };
-        let known = start.append_times.get(&partition).copied();
-        if head.offset < *offset {
-            start.append_times.remove(&partition);
-            if known.is_some_and(|micros| head.micros > micros) {
-                *offset = 0;
-            }
-        }
-        if head.offset == *offset {
-            start.append_times.insert(partition, head.micros);
-        }
-        self.is_outdated |= start.append_times.get(&partition).copied() != known;
-    }
-
     /// Records the append time of that message, or `None` if it could not be read.
     pub(super) fn date_start(&mut self, name: &TopicPlan, partition: u32, time: Option<u64>) {
         if let Some(start) = self.state.starts.get_mut(&pair(name)) {
@@ -385,6 +365,7 @@ impl ControlRecords {
     /// Drops all that is saved about a topic.
     pub(super) fn forget_topic(&mut self, name: &TopicPlan) {
         self.forget_start(name);
+        self.is_outdated |= self.state.remove_fact(&FactKind::Ledgers.of(&name.upstream));
         self.set_retired(&name.upstream, None);
         self.set_departures(&name.upstream, Departures::default());
         self.state.cancel_recopies(|upstream, _| *upstream == name.upstream);
@@ -392,17 +373,17 @@ impl ControlRecords {
         self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
     }
 
-    /// Saves the backlog of a topic whose copy `is_held_up`, and keeps a saved one current. The
-    /// backlog of a log that has ended stays until its loss is reported.
+    /// Saves the ledgers of a topic whose copy `is_held_up`, and keeps saved ones current. They
+    /// stay as they were until the loss in a log that has ended is reported.
     pub(super) fn save_backlogs(&mut self, topic: &ProvisionedTopic, is_held_up: bool) {
         if topic.uncopied.unreported_endings > 0 {
             return;
         }
-        let created_at = topic.uncopied.topic_created_at;
         let upstream = &topic.name.upstream;
-        if is_held_up || self.state.known_ends(upstream).is_some() {
-            self.is_outdated |=
-                self.state.set_known_ends(upstream, created_at, topic.uncopied.ends_to_save());
+        let is_saved =
+            self.state.ledgers(upstream).is_some() || self.state.known_ends(upstream).is_some();
+        if is_held_up || is_saved {
+            self.is_outdated |= self.state.set_ledgers(upstream, topic.uncopied.to_save());
         }
     }
 

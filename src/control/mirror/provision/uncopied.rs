@@ -13,8 +13,7 @@ use twox_hash::XxHash3_64;
 use super::records::ControlRecords;
 use crate::config::TopicPlan;
 use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause};
-use crate::statefile::control::TopicStart;
-use crate::statefile::witness::AppendTime;
+use crate::statefile::control::TopicLedgers;
 use crate::status::losses::Loss;
 use crate::time::UnixMicros;
 
@@ -55,38 +54,24 @@ pub(super) struct EndedBacklog {
 }
 
 impl UncopiedLogs {
-    /// Continues with what [`UncopiedLogs::ends_to_save`] has returned before a restart.
-    pub fn restored(
-        records: &ControlRecords,
-        name: &TopicPlan,
-        fixed: &TopicStart,
-    ) -> UncopiedLogs {
-        let found = fixed.found.map_or(0, |(created_at, _)| created_at);
-        let Some((topic_created_at, ends)) = records.state().known_ends(&name.upstream) else {
-            return UncopiedLogs { topic_created_at: found, ..UncopiedLogs::default() };
+    /// Continues with what [`UncopiedLogs::to_save`] has returned before a restart.
+    pub fn restored(records: &ControlRecords, name: &TopicPlan) -> Option<UncopiedLogs> {
+        let (topic_created_at, ledgers) = match records.state().ledgers(&name.upstream) {
+            Some(TopicLedgers { created_at, ledgers }) => {
+                let decoded =
+                    ledgers.iter().filter_map(|(id, it)| Some((*id, Ledger::decode(it)?)));
+                (*created_at, decoded.collect())
+            }
+            None => ledgers_of_known_ends(records, name)?,
         };
-        // The topic may have been replaced just before the restart, with its loss not yet reported.
-        let is_replaced = topic_created_at != found;
-        let has_heads = !records.skips_messages() && !is_replaced;
-        let ledgers = ends.iter().map(|(&id, &end)| {
-            let start = match is_replaced {
-                // The start is forgotten, so the size of the loss is unknown.
-                true if records.skips_messages() => Some(end.saturating_sub(1)),
-                true => Some(0),
-                false => fixed.offsets.get(&id).copied(),
-            };
-            let time = fixed.append_times.get(&id).filter(|_| has_heads);
-            let head = start.zip(time).map(|(offset, &micros)| AppendTime { offset, micros });
-            let ledger = Ledger::unread(id, topic_created_at, start, end);
-            (id, ledger.with_later_head(head).with_newest_topic(found))
-        });
-        let ledgers = BTreeMap::from_iter(ledgers);
-        UncopiedLogs { topic_created_at, ledgers, was_held_up: true, ..UncopiedLogs::default() }
+        let was_held_up = !ledgers.is_empty();
+        Some(UncopiedLogs { topic_created_at, ledgers, was_held_up, ..UncopiedLogs::default() })
     }
 
-    /// The end offsets of the logs that have a backlog.
-    pub fn ends_to_save(&self) -> BTreeMap<u32, u64> {
-        self.ledgers.iter().filter_map(|(id, ledger)| Some((*id, ledger.unread_end()?))).collect()
+    pub fn to_save(&self) -> TopicLedgers {
+        let unread = self.ledgers.iter().filter(|(_, ledger)| ledger.has_later_log());
+        let ledgers = unread.map(|(id, ledger)| (*id, ledger.encode(UnixMicros(0)))).collect();
+        TopicLedgers { created_at: self.topic_created_at, ledgers }
     }
 
     /// The next partition whose head must be polled. A copy that begins at once needs none.
@@ -179,6 +164,22 @@ impl UncopiedLogs {
         }
         endings.into_values().collect()
     }
+}
+
+/// The creation time of the topic whose start is saved, and the ledgers of the backlogs that a
+/// release up to 0.8.0 has saved with it.
+fn ledgers_of_known_ends(
+    records: &ControlRecords,
+    name: &TopicPlan,
+) -> Option<(u64, BTreeMap<u32, Ledger>)> {
+    let fixed = records.start_of(name)?;
+    let (found, _) = fixed.found.unwrap_or_default();
+    let known = records.state().known_ends(&name.upstream).filter(|(it, _)| *it == found);
+    let ledgers = known
+        .into_iter()
+        .flat_map(|(_, ends)| ends)
+        .map(|(&id, &end)| (id, Ledger::unread(id, found, fixed.offsets.get(&id).copied(), end)));
+    Some((found, ledgers.collect()))
 }
 
 impl EndedBacklog {

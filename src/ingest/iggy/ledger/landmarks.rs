@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, Log, LossCause};
+use crate::iggy_wire::PartitionInfo;
 use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Observer, ShownLog};
 use crate::statefile::witness::{AppendTime, Witness};
 use crate::time::Millis;
@@ -67,6 +68,12 @@ impl Log {
         self.landmarks.is_some_and(|it| it.precede(message))
     }
 
+    /// Whether the message is at an offset that this log had lost before any poll could show it.
+    fn was_emptied_above(&self, message: AppendTime) -> bool {
+        let has_seen_none = self.landmarks.is_none_or(|it| it.first.offset >= self.emptied_at);
+        has_seen_none && message.offset < self.emptied_at
+    }
+
     /// Whether this log has taken the place of the `former` one in the same partition.
     pub(super) fn succeeds(&self, former: &Log) -> bool {
         self.is_in_partition_of(former)
@@ -80,21 +87,18 @@ impl Log {
 }
 
 impl Ledger {
-    /// The first known message of the present log, if that is a later one.
-    pub fn later_head(&self) -> Option<AppendTime> {
-        Some(self.later.last()?.landmarks?.first)
-    }
-
-    pub fn with_later_head(mut self, head: Option<AppendTime>) -> Ledger {
-        self.later.last_mut().zip(head).into_iter().for_each(|(log, it)| log.add_landmark(it));
-        self
-    }
-
     /// Returns whether the head must be polled, once for each `end` that a lookup has shown.
     pub fn poll_head(&mut self, end: u64) -> bool {
         let read = self.read.as_mut().filter(|_| end != self.position);
         let present = self.later.last_mut().or(read);
         present.is_some_and(|log| std::mem::replace(&mut log.probed_end, end) != end && end > 0)
+    }
+
+    /// Returns whether a poll must identify the read log, because none has shown its messages yet.
+    pub fn poll_identity(&mut self) -> bool {
+        let unseen = self.read.as_ref().filter(|log| log.landmarks.is_none());
+        let end = unseen.filter(|_| self.later.is_empty()).map(|log| log.seen);
+        end.is_some_and(|end| self.poll_head(end))
     }
 
     /// Whether a poll has shown a log whose topic only the next lookup can name.
@@ -108,6 +112,16 @@ impl Ledger {
         self.read.as_ref().is_some_and(|read| others.any(|log| log.succeeds(read)))
     }
 
+    /// Takes the `end` that has come with a message of the present later log. If the head is the
+    /// same and the log is shorter, upstream has lost its tail.
+    fn observe_later_tail(&mut self, message: AppendTime, end: u64, by: &Observer, now: Millis) {
+        let Some(log) = self.later.last_mut().filter(|_| by.may_counts_lag) else { return };
+        if log.landmarks.is_some_and(|it| it.first == message) && !by.may_be_behind() {
+            self.losses.extend(log.loss(LossCause::Cut, end.max(log.owed_from)..log.seen, now));
+            log.limit_to(end);
+        }
+    }
+
     /// Takes the reply to any poll. `witness` is that of the reader's position.
     pub fn observe_reply(
         &mut self,
@@ -118,16 +132,20 @@ impl Ledger {
     ) {
         let Some(first) = shown.first.filter(|it| it.appended_at > 0) else { return };
         let message = first.append_time();
+        self.file_ends_before(message);
+        self.add_loose_end(message, shown.end);
         if let Some(read) = &mut self.read {
             witness.appended.into_iter().for_each(|it| read.add_landmark(it));
         }
         if let Some(read) = self.read_log_with(message) {
             read.add_message(message, shown.end);
-        } else if by.may_lag && self.is_of_ended_log(message) {
+        } else if by.may_be_behind() && self.is_of_ended_log(message) {
             // The node still has a log that has ended, so what its lookup showed was no new log.
             self.later.pop_if(|log| log.landmarks.is_none() && by.may_show_ended_log());
         } else if !self.later.is_empty() {
             self.observe_later_message(message, shown.end, now);
+            self.observe_later_tail(message, shown.end, by, now);
+            self.count_unreported_head(message.offset, now);
         } else if !contradicts(witness, shown) || self.read.iter().any(|it| it.precedes(message)) {
             self.observe_message(message, shown.end, now);
         }
@@ -155,6 +173,15 @@ impl Ledger {
     /// that the landmarks of the read log do not cover is kept apart until the next lookup.
     pub(super) fn observe_message(&mut self, message: AppendTime, end: u64, now: Millis) {
         let Some(read) = &mut self.read else { return };
+        if self.position == 0 && read.was_emptied_above(message) {
+            self.losses.extend(read.loss(
+                LossCause::Rewritten,
+                read.owed_from..read.emptied_at,
+                now,
+            ));
+            read.owed_from = 0;
+            read.emptied_at = 0;
+        }
         if let Some(former) = self.polled.take_if(|log| log.precedes(message)) {
             match read.landmarks {
                 None => read.absorb(&former),
@@ -177,7 +204,8 @@ impl Ledger {
         let Some(mut present) = self.later.pop() else { return };
         let differs = |it: Landmarks| it.first.offset == message.offset && it.first != message;
         // The reported start identifies a log of which no message was seen.
-        let is_below_start = self.read.is_some() && message.offset < present.owed_from;
+        let is_below_start = present.was_emptied_above(message)
+            || (self.read.is_some() && message.offset < present.owed_from);
         if present.precedes(message) || present.landmarks.map_or(is_below_start, differs) {
             let mut next = present.successor();
             // The latest lookup has already shown the next log, unless that one is shorter.
@@ -189,7 +217,8 @@ impl Ledger {
             present = next;
         }
         present.add_message(message, end);
-        for log in Vec::from_iter(self.later.extract_if(.., |log| present.succeeds(log))) {
+        let has_ended = |log: &mut Log| present.succeeds(log) || log.was_emptied_above(message);
+        for log in Vec::from_iter(self.later.extract_if(.., has_ended)) {
             self.close_later_log(&log, LossCause::Rewritten, now);
         }
         self.later.push(present);
@@ -208,6 +237,34 @@ impl Ledger {
                 read.absorb(&log)
             }
             _ => self.later.push(log),
+        }
+    }
+
+    /// Moves the present later log to the newer partition of a lookup, if its messages are too new
+    /// for any other. A poll has then taken that partition for a purged log.
+    pub(super) fn refile_later_log(&mut self, topic: u64, row: &PartitionInfo) {
+        if let Some(log) = self.later.last_mut()
+            && log.partition.is_some_and(|known| known < row.created_at)
+            && log.landmarks.is_some_and(|known| known.first.micros >= row.created_at)
+        {
+            log.topic = topic;
+            log.partition = Some(row.created_at);
+            log.seen = 0;
+        }
+    }
+
+    /// Gives a landmark to a read log of which no message was seen, if the cluster has messages
+    /// below its start. Whatever the read log had there was older.
+    pub(super) fn date_unseen_log(&mut self, by: &Observer<'_>) {
+        let Some(read) = self.read.as_mut().filter(|log| log.landmarks.is_none()) else { return };
+        let later = self.later.last().filter(|log| log.is_in_partition_of(read));
+        let Some(head) = later.and_then(|log| Some(log.landmarks?.first)) else { return };
+        // Each node trims by itself, and only the start of the copy is confirmed by a majority.
+        let start = if by.may_lag { read.owed_from } else { read.owed_from.max(read.emptied_at) };
+        let witness = Witness { start, ..Witness::default() };
+        if head.offset < start && by.shows_fall(&KnownLog { witness, ..read.known(self.partition) })
+        {
+            read.add_landmark(AppendTime { offset: start - 1, micros: head.micros - 1 });
         }
     }
 

@@ -4,9 +4,10 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::MAX_ITEMS;
 use super::landmarks::Landmarks;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::ingest::iggy::holes::is_first_after_crash;
+use crate::ingest::iggy::holes::{is_first_after_crash, may_span_hole};
 use crate::ingest::iggy::log_identity::{Ending, Judge, KnownLog, Observation, Observer, Verdict};
 use crate::time::Millis;
 
@@ -31,6 +32,11 @@ pub(super) struct Log {
     pub ending: Option<LossCause>,
     pub is_closed: bool,
     pub landmarks: Option<Landmarks>,
+    /// The highest end at which a lookup has shown the log without a message.
+    pub emptied_at: u64,
+    /// The ends at the times when upstream went out of sight. The messages below them have existed,
+    /// even if a crash has left a hole in their place.
+    pub ends_before_outages: Vec<u64>,
     /// The end for which the head was last polled, and when that poll will be repeated.
     #[serde(skip)]
     pub probed_end: u64,
@@ -39,6 +45,9 @@ pub(super) struct Log {
     /// An end that no lookup has to reach yet.
     #[serde(skip)]
     pub shown: u64,
+    /// The end in a reply that was tied to this log, if the log has been longer.
+    #[serde(skip)]
+    pub short_end: Option<u64>,
     #[serde(skip)]
     pub judge: Judge,
 }
@@ -132,6 +141,10 @@ impl Log {
         if self.seen == 0 && is_first_after_crash(row.start()) {
             self.owed_from = self.owed_from.max(row.start());
         }
+        // A hole may show a crash that no connection has.
+        if row.start() > self.seen && may_span_hole(self.seen..row.end()) {
+            self.record_end_before_outage(self.owed_from);
+        }
         self.partition = Some(row.created_at);
         if row.end() > self.seen {
             self.earlier = self.earlier.max(std::mem::replace(&mut self.seen, row.end()));
@@ -139,7 +152,21 @@ impl Log {
         // No poll can confirm the end of a log that has no message left.
         if row.messages_count == 0 {
             self.earlier = self.earlier.max(self.seen);
+            self.emptied_at = self.emptied_at.max(row.end());
         }
+    }
+
+    /// The highest end below a hole that ends at `to`. The offsets up to it had messages.
+    pub fn end_before_hole(&self, to: u64) -> u64 {
+        let ends = self.ends_before_outages.iter().copied();
+        ends.chain(self.ending.map(|_| self.seen)).filter(|end| *end <= to).max().unwrap_or(0)
+    }
+
+    /// Remembers the present end, and forgets the earlier ones below `position`.
+    pub fn record_end_before_outage(&mut self, position: u64) {
+        self.ends_before_outages.retain(|end| (position..self.seen).contains(end));
+        self.ends_before_outages.truncate(MAX_ITEMS - 1);
+        self.ends_before_outages.push(self.seen);
     }
 
     /// Takes an end that is certainly this log's.
@@ -150,6 +177,7 @@ impl Log {
         if self.landmarks.is_none_or(|known| known.last.offset < end) {
             self.earlier = self.earlier.min(self.seen);
         }
+        self.short_end = (end < self.seen).then_some(end);
         self.proven = end;
         self.ending = None;
         self.is_closed = false;

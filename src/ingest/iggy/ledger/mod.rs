@@ -15,6 +15,7 @@
 
 mod landmarks;
 mod log;
+mod loose_ends;
 mod moves;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use self::landmarks::HEAD_INTERVAL;
 use self::log::Log;
 pub(crate) use self::log::{LogLoss, LossCause, POSSIBLE_GAP};
+use self::loose_ends::LooseEnd;
 pub(crate) use self::moves::{Accepted, Move, Passing, ShownMessages};
 use super::holes::{is_first_after_crash, may_span_hole};
 use super::log_identity::{Ending, Observation, Observer, ShownLog, Verdict};
@@ -55,11 +57,12 @@ pub(crate) struct Ledger {
     losses: Vec<LogLoss>,
     /// The append time of the newest known message of the logs that the ledger has left.
     ended_until: u64,
+    /// The creation time of a topic, and the saved start below which its reader will report no
+    /// loss.
+    saved_start: Option<(u64, u64)>,
     /// The creation time of the newest topic that has had the name.
     newest_topic: u64,
-    /// The ends of the read log at the times when upstream went out of sight. The messages below
-    /// them have existed, even if a crash has left a hole in their place.
-    ends_before_outages: Vec<u64>,
+    loose_ends: Vec<LooseEnd>,
     /// When upstream went out of sight, and when it answered again, by the wall clock. A reply that
     /// continues the read log clears this.
     outage: Option<(u64, Option<u64>)>,
@@ -69,7 +72,6 @@ pub(crate) struct Ledger {
     cut_at: u64,
     #[serde(skip)]
     position: u64,
-    /// The last message that was accepted.
     #[serde(skip)]
     accepted: Option<AppendTime>,
     #[serde(skip)]
@@ -134,11 +136,6 @@ impl Ledger {
         Ledger { later, newest_topic: topic_created_at, ..Ledger::new(partition) }
     }
 
-    /// Records that the topic with this creation time has had the name too.
-    pub fn with_newest_topic(self, created_at: u64) -> Ledger {
-        Ledger { newest_topic: self.newest_topic.max(created_at), ..self }
-    }
-
     /// The ledger that was saved with `entry`. Releases up to 0.8.0 saved only a backlog's end.
     pub fn of_entry(entry: &FeedState, saved: &SavedLog) -> Ledger {
         Ledger::decode(&saved.ledger).unwrap_or_else(|| {
@@ -166,6 +163,7 @@ impl Ledger {
             log.limit_to(end.max(self.position));
         }
         saved.handle_outage(now);
+        saved.handle_lookup_sent();
         postcard::to_vec(&saved).expect("serializing into memory does not fail")
     }
 
@@ -179,13 +177,15 @@ impl Ledger {
     pub fn poll_save(&mut self, now: Millis, is_stopping: bool) -> bool {
         let balance = self.balance();
         let identities = self.identities();
+        let has_loose_end = is_stopping && self.highest_loose_end() > balance.end;
         let Saving { awaited, end, requested } = &mut self.saving;
         awaited.take_if(|(awaited, _)| balance.end.min(*awaited) <= self.position);
         let is_behind = balance.end > self.position
             && now.since(awaited.get_or_insert((balance.end, now)).1) >= MAX_CATCH_UP_TIME;
         end.take_if(|_| is_behind || is_stopping);
         let end = Some(*end.get_or_insert(balance.end)).filter(|end| *end > self.position);
-        let state = (Balance { end: end.unwrap_or(0), ..balance }, self.losses.len(), identities);
+        let open_items = self.losses.len() + usize::from(has_loose_end);
+        let state = (Balance { end: end.unwrap_or(0), ..balance }, open_items, identities);
         requested.replace(state).is_some_and(|before| before != state)
     }
 
@@ -218,6 +218,11 @@ impl Ledger {
         Some((log.topic, log.owed_from))
     }
 
+    /// The last message that was accepted.
+    pub fn last_accepted(&self) -> Option<AppendTime> {
+        self.accepted
+    }
+
     pub fn is_reading(&self) -> bool {
         self.read.is_some()
     }
@@ -231,19 +236,14 @@ impl Ledger {
     pub fn knows_more_than(&self, position: u64) -> bool {
         let is_open = |log: &Log| log.highest_end() > position || log.ending.is_some();
         let has_other_log = self.has_later_log() || self.awaits_lookup();
-        self.read.as_ref().is_some_and(is_open) || has_other_log || self.has_losses()
+        let has_backlog =
+            self.read.as_ref().is_some_and(is_open) || self.highest_loose_end() > position;
+        has_backlog || has_other_log || self.has_losses()
     }
 
     /// Whether some log is open in which no reader has a position.
     pub fn has_later_log(&self) -> bool {
         !self.later.is_empty()
-    }
-
-    /// The highest end of the later logs that owe messages. A topic that is older than an earlier
-    /// one does not count, because it may live on at another cluster.
-    pub fn unread_end(&self) -> Option<u64> {
-        let own = self.later.iter().filter(|log| log.topic >= self.newest_topic);
-        own.filter(|log| log.highest_end() > log.owed_from).map(Log::highest_end).max()
     }
 
     /// Whether a later log seems to have ended, which the judge does not believe yet.
@@ -273,8 +273,10 @@ impl Ledger {
         self.position = position;
     }
 
-    /// Takes the offset at which the start policy lets the copy of an unread log begin.
-    pub fn fix_start(&mut self, start: u64) {
+    /// Takes the offset at which the start policy lets the copy of an unread log begin. If that
+    /// `is_earliest`, the reader cannot tell a log that has followed from this one.
+    pub fn fix_start(&mut self, start: u64, is_earliest: bool) {
+        self.saved_start = self.later.last().filter(|_| is_earliest).map(|log| (log.topic, start));
         for log in self.later.iter_mut().filter(|log| log.owed_from == NOT_FIXED) {
             log.owed_from = start;
         }
@@ -289,15 +291,8 @@ impl Ledger {
         if self.outage.is_none_or(|(_, answered_at)| answered_at.is_some()) {
             log.earlier = log.earlier.max(log.seen);
         }
-        let seen = log.seen;
+        log.record_end_before_outage(self.position);
         self.outage = Some((self.outage.map_or(since.0, |(earlier, _)| earlier), None));
-        self.record_end_before_outage(seen);
-    }
-
-    fn record_end_before_outage(&mut self, seen: u64) {
-        self.ends_before_outages.retain(|end| (self.position..seen).contains(end));
-        self.ends_before_outages.truncate(MAX_ITEMS - 1);
-        self.ends_before_outages.push(seen);
     }
 
     /// Makes the judges begin again, because time without a reply must not count. The poll of a
@@ -323,6 +318,9 @@ impl Ledger {
         self.losses.retain(|it| !it.may_be_renamed() || Some(it.topic) != topic_created_at);
         let is_first = self.later.is_empty();
         self.file_polled_log(topic_created_at.zip(row.map(|row| row.created_at)));
+        self.file_ends_outside(row);
+        topic_created_at.zip(row).inspect(|(topic, row)| self.refile_later_log(*topic, row));
+        self.date_unseen_log(by);
         let mut is_found = self.judge_read_log(info, is_first, by, now.mono);
         let mut logs = std::mem::take(&mut self.later).into_iter().peekable();
         while let Some(mut log) = logs.next() {
@@ -363,6 +361,7 @@ impl Ledger {
             self.later.push(log);
             self.newest_topic = self.newest_topic.max(topic);
         }
+        row.inspect(|row| self.count_unreported_head(row.start(), now.mono));
     }
 
     /// Whether a lookup leaves the partition out, or comes from a node that still has a former one.
@@ -387,6 +386,14 @@ impl Ledger {
         let verdict = self.judge_end(&Observation::Lookup(info), row.map(|it| it.end()), by, now);
         let is_succeeded = self.is_succeeded();
         let Some(log) = &mut self.read else { return false };
+        if let Some(end) = log.short_end.filter(|end| Some(*end) == row.map(|row| row.end()))
+            && verdict.ending() == Some(Ending::EndFell)
+            && !is_succeeded
+        {
+            // A poll has shown that this is still the same log.
+            self.count_lost_tail(end, now);
+            return true;
+        }
         let is_same_topic = info.is_some_and(|info| info.created_at == log.topic);
         let is_first_lookup = is_first && !log.is_closed;
         let ending = match (log.ending, verdict.ending().map(LossCause::from)) {
@@ -421,15 +428,11 @@ impl Ledger {
             }
             return true;
         }
-        let Log { seen: before, earlier, .. } = *log;
+        let earlier = log.earlier;
         log.enter(row);
         // Until a poll has followed an outage, all its lookups may show the next log.
         if self.outage.is_some() && row.messages_count > 0 {
             log.earlier = earlier;
-        }
-        // A hole may show a crash that no connection has.
-        if row.start() > before && may_span_hole(before..row.end()) {
-            self.record_end_before_outage(before);
         }
         self.saving.end = None;
         true
@@ -451,7 +454,7 @@ impl Ledger {
         // Replies may overtake each other, but not across an outage. A server that is starting
         // shows an empty log.
         let has_lost_tail = |end: u64| {
-            let is_below_outage = end > 0 && Some(&end) < self.ends_before_outages.last();
+            let is_below_outage = end > 0 && Some(&end) < log.ends_before_outages.last();
             let is_unread = self.position == 0 && log.ending.is_some();
             let is_believed = matches!(verdict, Verdict::Ended(_))
                 || (!by.may_lag && (is_below_outage || is_unread));
@@ -467,23 +470,18 @@ impl Ledger {
         if self.position == 0 && self.is_succeeded() {
             self.enter_next_log(now);
         }
-        if self.position == 0 && by.may_show_ended_log() {
+        let has_left = self.balance().ending.is_some_and(|it| !it.is_purge());
+        if self.position == 0 && (has_left || by.may_show_ended_log()) {
             return;
         }
         // A server may go on reporting an end whose messages are recorded as lost.
         let is_owed = self.read.as_ref().is_some_and(|log| log.owed_end() > end);
         let shown = ShownLog::new(end, None, if is_owed { end } else { u64::MAX });
         self.judge_end(&Observation::Poll(shown), Some(end), by, now);
+        self.count_lost_tail(end, now);
         let Some(log) = &mut self.read else { return };
-        if std::mem::take(&mut self.is_cut) {
-            // New messages may have taken some of the offsets, so the whole backlog is in doubt.
-            let lost = log.loss(LossCause::Cut, self.cut_at.max(log.owed_from)..log.seen, now);
-            self.losses.extend(lost.filter(|_| !log.is_closed));
-            self.ends_before_outages.clear();
-            log.limit_to(end);
-            log.judge.clear();
-        }
         log.continue_to(end);
+        self.loose_ends.retain(|loose| loose.end > end);
         self.outage = None;
         if let Some(polled) = self.polled.take() {
             log.absorb(&polled);
@@ -497,10 +495,22 @@ impl Ledger {
         }
     }
 
+    /// Counts the tail that upstream has lost of the read log, if any. The log goes on at `end`.
+    fn count_lost_tail(&mut self, end: u64, now: Millis) {
+        let is_cut = std::mem::take(&mut self.is_cut);
+        let Some(log) = self.read.as_mut().filter(|_| is_cut) else { return };
+        // New messages may have taken some of the offsets, so the whole backlog is in doubt.
+        let lost = log.loss(LossCause::Cut, self.cut_at.max(log.owed_from)..log.seen, now);
+        self.losses.extend(lost.filter(|_| !log.is_closed));
+        log.ends_before_outages.clear();
+        log.limit_to(end);
+        log.judge.clear();
+    }
+
     /// Takes the `end` in a reply that has contradicted the read log.
     pub fn observe_other_log(&mut self, end: u64) {
         let Some(log) = &mut self.read else { return };
-        if log.ending.replace(LossCause::Rewritten).is_none() && end < log.seen {
+        if log.ending.replace(LossCause::Rewritten).is_none() && (1..log.seen).contains(&end) {
             log.proven = log.seen;
         }
     }
@@ -522,6 +532,15 @@ impl Ledger {
         log.owed_from = log.owed_from.max(start);
     }
 
+    /// Counts what a log that begins at `start` has lost below the saved start of an earlier one.
+    fn count_unreported_head(&mut self, start: u64, now: Millis) {
+        if let ([log], Some((topic, saved))) = (&self.later[..], self.saved_start)
+            && log.topic == topic
+        {
+            self.observe_later_start(start.min(saved), now);
+        }
+    }
+
     /// Closes the read log, which has ended for this `cause` unless the ledger knows another.
     /// `shown_end` is its end in a reply without a tie. Returns what it has taken along, once.
     pub fn close(&mut self, cause: LossCause, shown_end: u64, now: Millis) -> Option<LogLoss> {
@@ -540,7 +559,7 @@ impl Ledger {
         }
         let first = self.position.max(log.owed_from);
         let end = log.proven.max(log.earlier);
-        let mut ends = self.ends_before_outages.iter().copied();
+        let mut ends = log.ends_before_outages.iter().copied();
         let before_hole = ends.find(|it| *it >= first && may_span_hole(*it..end));
         let loss = log.loss(cause, first..end, now)?;
         // The log may live on at the cluster to which the address led before.
@@ -622,18 +641,24 @@ impl Ledger {
             self.close_later_log(&log, LossCause::Shortened, now);
         }
         let mut log = present.unwrap_or_else(|| Log::new(topic_created_at, 0, 0));
-        row.iter().for_each(|row| log.enter(row));
-        let head = log.loss(LossCause::Expired, log.owed_from..start, now);
+        // A node that lags may still show a former partition.
+        if let Some(row) = row.filter(|row| Some(row.created_at) >= log.partition) {
+            log.enter(&row);
+        }
+        // The offsets that a crash has skipped never had a message.
+        let is_hole = is_first_after_crash(start);
+        let known = if is_hole { log.end_before_hole(start) } else { start };
+        let head = log.loss(LossCause::Expired, log.owed_from..known, now);
         let head = self.read.as_ref().zip(head).map(|(former, head)| {
             // The same partition may have kept messages that were copied before.
-            let is_new = log.is_newer_than(former) && !may_span_hole(head.offsets());
+            let is_new = log.is_newer_than(former) && !is_hole && !may_span_hole(head.offsets());
             LogLoss { certain_end: if is_new { head.end } else { head.first }, ..head }
         });
         self.leave_read_log();
         let earlier = log.highest_end();
         self.read = Some(Log { owed_from: log.owed_from.max(start), earlier, ..log });
         self.newest_topic = self.newest_topic.max(topic_created_at);
-        head.filter(|_| !is_first_after_crash(start))
+        head
     }
 
     pub fn has_losses(&self) -> bool {

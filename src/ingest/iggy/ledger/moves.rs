@@ -101,7 +101,8 @@ impl Ledger {
     pub fn pass(&mut self, to: u64, why: Passing, now: Millis) -> Move {
         let mut lost = 0;
         match why {
-            Passing::Start | Passing::Copied | Passing::Recorded => {}
+            Passing::Start | Passing::Recorded => {}
+            Passing::Copied => self.observe_copies(to, now),
             Passing::Hole => self.observe_hole(self.position..to, now),
             Passing::Expired => lost = self.observe_start(to, now),
         }
@@ -109,12 +110,22 @@ impl Ledger {
         Move { to, lost }
     }
 
+    /// Records that the destination has the offsets below `to`. If no poll has ever shown one of
+    /// them, those copies may be of an earlier log.
+    fn observe_copies(&mut self, to: u64, now: Millis) {
+        let Some(log) = self.read.as_ref().filter(|_| self.position == 0) else { return };
+        let known = log.landmarks.or(self.polled.as_ref().and_then(|it| it.landmarks));
+        if known.map_or(log.emptied_at, |it| it.first.offset) >= to {
+            self.losses.extend(log.loss(LossCause::Expired, log.owed_from..to, now));
+        }
+    }
+
     /// Records that the server has no message at these offsets of the read log since a crash.
     /// Those that it had shown before are lost, and the others never had a message.
     pub fn observe_hole(&mut self, hole: Range<u64>, now: Millis) {
+        self.notice_hidden_purge(hole.clone(), now);
         let Some(log) = &mut self.read else { return };
-        let known = self.ends_before_outages.iter().filter(|end| **end <= hole.end).max();
-        let lost = hole.start.max(log.owed_from)..known.copied().unwrap_or(0);
+        let lost = hole.start.max(log.owed_from)..log.end_before_hole(hole.end);
         self.losses.extend(log.loss(LossCause::Cut, lost, now));
         log.owed_from = log.owed_from.max(hole.end);
     }
@@ -122,14 +133,21 @@ impl Ledger {
     /// Records that retention has removed the messages below `start`. Returns how many of those
     /// from the position on were still owed.
     pub fn observe_start(&mut self, start: u64, now: Millis) -> u64 {
-        let is_short = self.balance().ending.is_some_and(LossCause::is_purge) && self.position > 0;
-        if self.position <= start && (is_short || self.is_succeeded()) {
-            self.enter_next_log(now);
-        }
+        self.notice_hidden_purge(0..start, now);
         let Some(log) = &mut self.read else { return 0 };
         let count = start.saturating_sub(log.owed_from.max(self.position));
         log.owed_from = log.owed_from.max(start);
         count
+    }
+
+    /// Enters the next log if the read one seems to have ended, and the reader will not find out
+    /// because the messages that could show it are `missing`.
+    fn notice_hidden_purge(&mut self, missing: Range<u64>, now: Millis) {
+        let is_short = self.balance().ending.is_some_and(LossCause::is_purge) && missing.end > 0;
+        let is_hidden = missing.start == 0 && self.position <= missing.end;
+        if is_hidden && (is_short || self.is_succeeded()) {
+            self.enter_next_log(now);
+        }
     }
 
     /// Counts a purge that the reader cannot notice, because the next log has no message below the

@@ -48,6 +48,12 @@ impl Verdict {
         }
     }
 
+    /// Whether one node shows a shorter or an older log, and no comparison of the nodes has yet.
+    pub fn awaits_comparison(self) -> bool {
+        let Verdict::Doubted(Doubt { ending, is_likely: false, .. }) = self else { return false };
+        matches!(ending, Ending::EndFell | Ending::Rewritten(Contradiction::OlderMessage(_)))
+    }
+
     /// The ending, if it is proven or likely.
     pub fn likely_ending(self) -> Option<Ending> {
         match self {
@@ -179,6 +185,9 @@ impl Judge {
                 return Verdict::Continue;
             }
             Ending::Rewritten(Contradiction::StartFell(_)) if !by.shows_fall(known) => {
+                (false, false)
+            }
+            Ending::Rewritten(Contradiction::OlderMessage(_)) if !by.is_compared_since(since) => {
                 (false, false)
             }
             Ending::Rewritten(_) => (by.is_vouched_for(), by.is_vouched_for() && is_confirmed),

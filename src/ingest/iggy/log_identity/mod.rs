@@ -82,6 +82,8 @@ pub(crate) enum Ending {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contradiction {
     OtherMessage(u64),
+    /// It is another message, and an older one. A node that has missed a purge shows that too.
+    OlderMessage(u64),
     /// It was appended after a later message of the known log.
     NewerMessage(u64),
     /// It lies below the known start.
@@ -128,7 +130,13 @@ impl KnownLog {
         if known.is_some() && Sabotage::ForkNotNoticed.is_on() {
             None
         } else if known.is_some_and(|known| known.hash != hash) {
-            Some(Contradiction::OtherMessage(offset))
+            let is_older =
+                appended.is_some_and(|it| it.offset <= offset && appended_at < it.micros);
+            Some(if is_older {
+                Contradiction::OlderMessage(offset)
+            } else {
+                Contradiction::OtherMessage(offset)
+            })
         } else if is_newer && !Sabotage::AppendTimeIgnored.is_on() {
             Some(Contradiction::NewerMessage(offset))
         } else if known.is_none() && offset < start && !Sabotage::StartFallIgnored.is_on() {
@@ -167,9 +175,9 @@ impl ShownMessage {
 impl Ending {
     /// Says what a poll has shown, for the operator.
     pub fn describe(self, known: &KnownLog, shown: &ShownLog) -> String {
-        use Contradiction::{MessageGone, NewerMessage, OtherMessage, StartFell};
+        use Contradiction::{MessageGone, NewerMessage, OlderMessage, OtherMessage, StartFell};
         match self {
-            Ending::Rewritten(OtherMessage(at)) => {
+            Ending::Rewritten(OtherMessage(at) | OlderMessage(at)) => {
                 format!("offset {at} holds another message than the one read there")
             }
             Ending::Rewritten(NewerMessage(at)) => {

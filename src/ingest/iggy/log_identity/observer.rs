@@ -42,6 +42,11 @@ impl<'a> Observer<'a> {
             || Sabotage::MinorityShowsFork.is_on()
     }
 
+    /// Whether the node may show a log that is older than one which was seen before.
+    pub fn may_be_behind(&self) -> bool {
+        self.may_lag && (self.is_alone() || !self.is_vouched_for())
+    }
+
     /// Whether the first messages of a log must wait, because the node may have missed a purge and
     /// would then return the old log. If a majority has never answered, the other nodes may be out
     /// of reach for good, so the node that the comparison has chosen is believed.
@@ -72,7 +77,7 @@ impl<'a> Observer<'a> {
     }
 
     /// Whether the cluster has messages below the known start.
-    pub(super) fn shows_fall(&self, known: &KnownLog) -> bool {
+    pub fn shows_fall(&self, known: &KnownLog) -> bool {
         self.is_alone()
             || matches!(
                 self.agreed_start(known),
@@ -111,6 +116,12 @@ impl<'a> Observer<'a> {
 
     fn is_alone(&self) -> bool {
         matches!(self.evidence, Evidence::OneNode)
+    }
+
+    /// Whether the nodes have been compared since that time, so that this one is known to be in
+    /// step.
+    pub(super) fn is_compared_since(&self, since: Millis) -> bool {
+        self.is_alone() || self.is_newer_than(since)
     }
 
     fn is_newer_than(&self, time: Millis) -> bool {

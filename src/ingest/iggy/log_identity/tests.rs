@@ -237,6 +237,7 @@ fn majority(name: &TopicName, start: u64, end: u64) -> Evidence {
         as_of: Some(Millis(70_000)),
         is_current: true,
         steady_for: Some(GRACE),
+        moved_at: None,
         scope: Arc::default(),
         topics: Arc::new([(name.clone(), topic)].into()),
     })

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{AnswerEffect, PolledPage, UpstreamSession};
+use super::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use crate::iggy_wire::{Polled, Record, Verify};
 use crate::ingest::iggy::fingerprint::{end_of_log_shown, is_from_deleted_topic};
 use crate::ingest::iggy::ledger::{Accepted, LossCause, POSSIBLE_GAP, Passing, ShownMessages};
@@ -115,6 +115,13 @@ impl UpstreamSession {
             position.expired = position.expired.saturating_add(skipped);
         }
         Ok(effect)
+    }
+
+    /// Shows the ledger an answer that may wait in a queue, or be dropped.
+    pub fn count_arrival(&mut self, request: UpstreamRequest, answer: &LinkAnswer) {
+        if let (Some(topic), LinkAnswer::Polled(polled, _)) = (request.topic(), answer) {
+            self.topics[topic].ledgers.observe_arrival(polled);
+        }
     }
 
     /// Counts what the answer to a poll shows of a log that has ended meanwhile.
@@ -317,6 +324,8 @@ impl UpstreamSession {
         let verdict = reader.judge(known, &Observation::Poll(shown), &by, now);
         if let Some(Ending::Rewritten(_)) = verdict.likely_ending() {
             self.topics[topic].ledgers.get(saved, id).observe_other_log(shown.end);
+        } else if verdict.awaits_comparison() {
+            self.request_comparison(cx, topic, id);
         }
         match verdict {
             Verdict::Continue | Verdict::Ended(_) if !is_acked => self.wait(now, topic, id),

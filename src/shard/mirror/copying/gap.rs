@@ -63,7 +63,7 @@ pub(crate) enum JumpFinding {
     LacksLastMessage(ShownLog),
     /// The reply contradicts an earlier one, as this detail says.
     Contradiction(String),
-    /// The log begins at this offset, above the reader's cursor.
+    /// The log begins at this offset, which is not below the reader's cursor.
     BeginsAt(u64),
 }
 
@@ -151,13 +151,7 @@ impl GapDetector {
             OffsetJumpQuery::Earliest if is_other_log(upstream, checkpoint, first, found) => {
                 return JumpFinding::LacksLastMessage(without_expiry(0));
             }
-            OffsetJumpQuery::Earliest => {
-                if first == Some(checkpoint.position()) {
-                    let ledger = upstream.history_mut().ledger_at(checkpoint);
-                    ledger.observe_start(checkpoint.position(), now);
-                }
-                return self.handle_log_start(upstream, found, first, end);
-            }
+            OffsetJumpQuery::Earliest => return self.handle_log_start(upstream, found, first, end),
             OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
                 let saved =
                     checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
@@ -202,7 +196,7 @@ impl GapDetector {
 
     fn handle_log_start(
         &mut self,
-        upstream: &mut Upstream,
+        upstream: &Upstream,
         found: u64,
         earliest: Option<u64>,
         end: u64,
@@ -216,11 +210,9 @@ impl GapDetector {
             }
             // No message is left, so the log begins where it ends.
             None if found > cursor && end == found => return JumpFinding::BeginsAt(found),
-            // Retention has removed only the previous message, which the poll wanted to compare. Go
-            // on without it.
+            // Retention has removed only the previous message, which the poll wanted to compare.
             Some(earliest) if earliest == cursor && found == cursor => {
-                upstream.forget_anchor();
-                return JumpFinding::None;
+                return JumpFinding::BeginsAt(cursor);
             }
             Some(earliest) if earliest < cursor && found > cursor => {
                 self.log_start_offset = earliest;

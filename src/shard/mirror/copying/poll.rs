@@ -26,6 +26,7 @@ use crate::ingest::iggy::anchor::Tie;
 use crate::ingest::iggy::fingerprint::fingerprint;
 use crate::ingest::iggy::ledger::Passing;
 use crate::ingest::iggy::log_identity::KnownLog;
+use crate::ingest::iggy::log_identity::ShownLog;
 use crate::ingest::iggy::reader::{Outcome, PollRequest, Reader};
 use crate::shard::mirror::buffers::FeedBuffers;
 use crate::shard::mirror::history::shown_log;
@@ -568,7 +569,8 @@ impl FeedPoller {
         Continue(())
     }
 
-    /// Handles a log that begins at `start`, above the cursor. `first` has its first message.
+    /// Handles a log that has no message below the cursor. It begins at `start`, and `first` has
+    /// its first message.
     fn handle_log_start(
         &mut self,
         parts: &mut MirrorFeedComponents,
@@ -589,6 +591,14 @@ impl FeedPoller {
             return Continue(());
         }
         let MirrorFeedComponents { config, upstream, checkpoint, .. } = parts;
+        if start == upstream.reader().cursor() {
+            // Only the anchor is gone, so the copy goes on without one.
+            if start == checkpoint.position() {
+                upstream.history_mut().ledger_at(checkpoint).observe_start(start, ctx.now.mono);
+            }
+            upstream.forget_anchor();
+            return Continue(());
+        }
         upstream.history_mut().adopt_witness(checkpoint, shown.first);
         self.gap_detector.handle_expired_offsets(config, upstream, checkpoint, ctx, start)
     }
@@ -604,6 +614,7 @@ impl FeedPoller {
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
         let below_start = message_below_start(&parts.upstream, &polled);
+        let end = polled.current_offset.saturating_add(1);
         let outcome = show_reply_to_reader(parts, ctx, polled, below_start.is_some());
         let has_records = matches!(outcome, Outcome::Records(_));
         if !has_records {
@@ -642,6 +653,7 @@ impl FeedPoller {
             Outcome::OtherHistory(_) => {
                 let shown =
                     below_start.or(parts.upstream.reader().other_message().map(shown_message));
+                let shown = shown.map(|shown| ShownLog { end: end.max(shown.end), ..shown });
                 shown.map_or(Continue(()), |shown| handle_contradiction(parts, ctx, shown))?
             }
             Outcome::Bad(error) => {

@@ -158,7 +158,8 @@ impl UpstreamHistory {
             self.renames.backlog = Some(loss);
             return;
         }
-        if loss.certain_end > loss.first {
+        // A gap record begins at the position.
+        if loss.certain_end > loss.first && loss.first == checkpoint.position() {
             checkpoint.record_deleted_backlog(ctx, loss.certain_end, self.topic.created_at());
         }
         let first = checkpoint.deleted_backlog().map_or(loss.first, |gap| gap.last + 1);

@@ -163,6 +163,7 @@ impl StaleLagLookups {
             let MirrorFeedComponents { upstream, checkpoint, .. } = &mut *feed.parts;
             let history = upstream.history_mut();
             let before = history.balance();
+            let start_before = history.topic().row().map(|row| row.start());
             if !feed.is_copying {
                 history.handle_idle_lookup(checkpoint, cx.conns, info, now);
             } else if !cx.conns.may_lag(history.node().conn) || history.ledger().is_read_log(info) {
@@ -176,8 +177,11 @@ impl StaleLagLookups {
                 && !balance.is_closed
                 && checkpoint.state_entry().last.is_some()
                 && balance.later_end >= checkpoint.position().max(1);
+            // Another node may have the anchor that the previous one has lacked.
+            let has_start_fallen = history.topic().row().map(|row| row.start()) < start_before;
+            let is_unidentified = history.ledger_at(checkpoint).poll_identity();
             let has_changed = (has_backlog || has_regrown)
-                && balance != before
+                && (balance != before || has_start_fallen || is_unidentified)
                 && history.ledger().is_read_log(info);
             match anchor_poll(feed.parts).filter(|_| has_changed) {
                 _ if feed.is_copying => _ = self.with_large_head.remove(id),
@@ -239,7 +243,8 @@ impl StaleLagLookups {
         match poll {
             IdlePoll::Head => history.count_reply(cx.conns, polled, cx.now),
             IdlePoll::Anchor => {
-                history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now)
+                history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
+                cx.out.extend(history.doubt_missing_anchor(&parts.checkpoint, cx.conns, shown));
             }
         }
         // Only a lookup shows which log has followed one that has ended.

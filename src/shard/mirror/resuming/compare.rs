@@ -440,7 +440,7 @@ impl LogTailComparison {
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         probe: UpstreamProbe,
         shown: ShownLog,
     ) -> Flow<ComparisonOutcome> {
@@ -562,11 +562,16 @@ fn find_rewrite(
     polled: &Polled,
     records: &[Record],
 ) -> Option<(UpstreamProbe, ShownLog)> {
-    let offset = known.witness.message?.offset;
-    let record = records.iter().find_map(|record| record.clone().from_offset(offset))?;
-    let shown = shown_log(offset, end, polled, &[record]);
-    let ending = known.compare(&Observation::Poll(shown));
-    let detail = ending.filter(|it| matches!(it, Ending::Rewritten(_)))?.describe(known, &shown);
+    let contradiction_at = |offset: u64| {
+        let record = records.iter().find_map(|record| record.clone().from_offset(offset))?;
+        let shown = shown_log(offset, end, polled, &[record]);
+        let ending = known.compare(&Observation::Poll(shown));
+        Some((offset, shown, ending.filter(|it| matches!(it, Ending::Rewritten(_)))?))
+    };
+    // The known append time may be that of a message before the saved one.
+    let offsets = [known.witness.message?.offset, records.first()?.first_offset()];
+    let (offset, shown, ending) = offsets.into_iter().find_map(contradiction_at)?;
+    let detail = ending.describe(known, &shown);
     let probe =
         UpstreamProbe { from: Some(offset), end: known.end, may_have_expired: true, detail };
     Some((probe, shown))

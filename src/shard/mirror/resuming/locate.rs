@@ -177,9 +177,8 @@ impl StartOffsetSearch {
             }
             self.log_start = found;
         }
-        let fixed = history
-            .fixed_start()
-            .filter(|fixed| fixed.topic_created_at == history.topic_created_at());
+        let created_at = history.topic_created_at();
+        let fixed = history.fixed_start().filter(|fixed| fixed.topic_created_at == created_at);
         let offset = match fixed {
             Some(fixed) if fixed.is_from_iggy_connector && fixed.offset > 0 => fixed.offset,
             Some(fixed) if self.initial_offset == InitialOffset::Latest && fixed.offset > 0 => {
@@ -188,6 +187,8 @@ impl StartOffsetSearch {
             }
             // The saved start offset was computed from a message count, which can be out of date.
             Some(fixed) => fixed.offset.min(found),
+            // A topic that has replaced the one of the saved start is owed from offset 0.
+            None if history.fixed_start().is_some_and(|it| it.topic_created_at < created_at) => 0,
             None => found,
         };
         Continue(self.accept_start_offset(history, offset))
@@ -203,7 +204,7 @@ impl StartOffsetSearch {
     fn fixed_start_unless_purged(
         &self,
         history: &mut UpstreamHistory,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         oldest: &Polled,
         fixed: SavedStartOffset,
     ) -> Flow<u64> {
