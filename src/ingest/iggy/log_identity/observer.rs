@@ -121,7 +121,7 @@ impl<'a> Observer<'a> {
     /// Whether the nodes have been compared since that time, so that this one is known to be in
     /// step.
     pub(super) fn is_compared_since(&self, since: Millis) -> bool {
-        self.is_alone() || self.is_newer_than(since)
+        self.is_alone() || self.is_newer_than(since) || Sabotage::MinorityShowsFork.is_on()
     }
 
     fn is_newer_than(&self, time: Millis) -> bool {

@@ -43,6 +43,9 @@ mod users {
     pub struct Ids;
 
     #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct TokenInfo;
+
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct UserInfo;
 }
 

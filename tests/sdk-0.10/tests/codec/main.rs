@@ -5,3 +5,9 @@ mod iggy_wire;
 #[allow(dead_code, unused_imports, reason = "the codec needs only its timestamps")]
 #[path = "../../../../src/time/mod.rs"]
 mod time;
+
+/// A request can hold a password, which this codec does not encode.
+mod secret {
+    #[derive(Clone, Debug)]
+    pub struct Secret;
+}
