@@ -433,6 +433,20 @@ fn messages_of_an_earlier_log_that_the_destination_loses_are_reported_once() {
 }
 
 #[test]
+fn messages_of_an_earlier_log_that_the_copy_of_a_deleted_topic_loses_are_reported() {
+    let mut standby = Standby::new(0, Policy::Follow);
+    standby.purge("t1");
+    standby.write(("t1", 0), 3);
+    standby.check();
+    standby.sim.kill();
+    standby.sim.world.clusters[WEST].log((STREAM, "t1"), 0).expect("a log").lose_tail(10);
+    standby.delete("t1");
+    standby.sim.restart_with(Policy::Follow);
+    standby.settle();
+    assert_eq!(standby.reported(), [3, 7]);
+}
+
+#[test]
 fn a_topic_that_is_deleted_soon_after_a_rename_loses_only_what_neither_copy_holds() {
     let mut standby = Standby::new(0, Policy::Follow);
     standby.sim.strike(Fault::DestinationAway);

@@ -76,7 +76,9 @@ impl UpstreamNode {
         known: &KnownLog,
         start: u64,
     ) -> Option<(Reason, String)> {
-        if self.observer(ctx.conns).confirms_start(known, start) {
+        let by = self.observer(ctx.conns);
+        // The latest comparison may be older than a purge that this node has missed.
+        if by.confirms_start(known, start) && !by.may_show_ended_log() {
             return None;
         }
         ctx.outputs.push(self.comparison_request(known.partition));

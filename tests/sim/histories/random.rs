@@ -345,7 +345,7 @@ fn a_node_without_the_first_messages_does_not_confirm_unsaved_copies() {
 #[test]
 fn messages_that_are_copied_or_live_on_are_no_certain_loss() {
     [656, 755].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
-    [379, 1381, 1540].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+    [379, 1381, 1540, 10_351].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn a_rewritten_log_is_noticed_although_its_last_message_was_read_ahead() {
 
 #[test]
 fn a_node_that_has_missed_a_purge_confirms_no_lag_and_causes_no_second_copy() {
-    [1120, 5983, 6655, 7696].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    [1120, 5983, 6655, 7696, 12_613].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
     [849, 9401].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
 }
 

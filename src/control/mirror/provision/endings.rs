@@ -179,7 +179,8 @@ impl Provisioner {
                 backlog.counts.retain(|partition, _| !is_begun(*partition));
             }
             // A feed may have copied these messages just before the ending.
-            if backlog.was_held_up && !topic.added.is_empty() {
+            let has_been_released = topic.uncopied.has_been_released();
+            if (backlog.was_held_up || has_been_released) && !topic.added.is_empty() {
                 backlog.first.certain_end = backlog.first.first;
             }
             topic.uncopied.unreported_endings += 1;

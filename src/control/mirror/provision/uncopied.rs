@@ -103,6 +103,11 @@ impl UncopiedLogs {
         ledger.is_some_and(|ledger| ledger.balance().later_end > end || ledger.is_in_doubt())
     }
 
+    /// Whether the copy was held up, and may have begun since.
+    pub fn has_been_released(&self) -> bool {
+        self.was_held_up && !self.is_held_up
+    }
+
     /// Whether the copy of this partition was held up, so that its log may have been replaced since
     /// the latest look.
     pub fn is_unconfirmed(&self, partition: u32) -> bool {

@@ -241,9 +241,11 @@ impl Ledger {
     }
 
     /// Moves the present later log to the newer partition of a lookup, if its messages are too new
-    /// for any other. A poll has then taken that partition for a purged log.
+    /// for any other. A poll has then taken that partition for a purged log. An older topic stays
+    /// apart, because it is one of another cluster.
     pub(super) fn refile_later_log(&mut self, topic: u64, row: &PartitionInfo) {
         if let Some(log) = self.later.last_mut()
+            && log.topic >= self.newest_topic
             && log.partition.is_some_and(|known| known < row.created_at)
             && log.landmarks.is_some_and(|known| known.first.micros >= row.created_at)
         {

@@ -205,7 +205,9 @@ impl KeptCopyCheck {
                 let query = PartitionQuery::single_message(RequestPurpose::CompareSaved, from);
                 return Continue(query);
             }
-            Some((copy.checkpoint.first_copied_from(search.end().unwrap_or(0)), *cause))
+            let end = search.end().unwrap_or(0);
+            copy.report_lost_earlier_logs(ctx, end);
+            Some((copy.checkpoint.first_copied_from(end), *cause))
         } else if let Some(query) = self.ack_check.next_query(copy.checkpoint) {
             return Continue(query);
         } else {
