@@ -498,6 +498,11 @@ impl Control {
                     source.update(|it| it.released(self.clock.now(), topic, feed, began_in));
                 }
             }
+            ShardMessage::SaveLedger { feed, ledger } => {
+                if let Some((source, _)) = self.mirror_of(feed) {
+                    source.save_ledger(self, feed, ledger);
+                }
+            }
             ShardMessage::OversizePermitWanted { feed } => {
                 self.grant_oversize_permit(self.oversize_permit.borrow_mut().wanted(shard, feed));
             }

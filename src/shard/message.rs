@@ -59,6 +59,8 @@ pub(crate) enum ShardMessage {
         /// The creation time of the topic in which the feed has a position, if it has one.
         began_in: Option<u64>,
     },
+    /// The encoded ledger of a mirror feed that has no position yet, for the control file.
+    SaveLedger { feed: FeedId, ledger: Vec<u8> },
     /// The feed's next message needs more memory than this shard's budget. The control thread
     /// replies with [`Input::OversizePermitGranted`] when no other feed holds the permit.
     OversizePermitWanted { feed: FeedId },

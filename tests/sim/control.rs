@@ -371,6 +371,13 @@ impl Control {
                     machine.released(now, topic, feed, began_in)
                 });
             }
+            ShardMessage::SaveLedger { feed, ledger } => {
+                for source in &mut self.sources {
+                    let Some(place) = source.feeds.place_of(feed) else { continue };
+                    source.machine.as_mut().expect("a feed").handle_feed_ledger(place, ledger);
+                    return source.save_records(world);
+                }
+            }
             ShardMessage::OversizePermitWanted { feed } => {
                 let next = self.large.wanted(shard, feed);
                 grant(world, next);
@@ -538,11 +545,12 @@ impl Control {
         source.feeds.insert((feed.topic, feed.partition), shard, id);
         let machine = source.machine.as_mut().expect("it added the feed");
         let lasting = machine.lasting_events(feed.topic);
+        let ledger = machine.hand_over(&feed);
         let spec = machine.spec(feed, id, source.saved.generation);
         let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
         source.found.insert((spec.plan.topics[spec.topic].upstream.clone(), spec.partition));
         let acks = source.saved_acks.clone().map(MirrorEvent::SavedAcks);
-        for event in recalled.into_iter().chain(acks).chain(lasting) {
+        for event in [recalled, acks, ledger].into_iter().flatten().chain(lasting) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
         tell(world, shard, Input::AddFeed(Box::new(spec)));

@@ -40,6 +40,8 @@ struct SightedLog {
     /// before a purge, a lookup repeats the reply before it and shows nothing of this log.
     latest_end: Option<u64>,
     former_end: Option<u64>,
+    /// When the latest reply about this log arrived.
+    shown_at: u64,
 }
 
 impl SightedLog {
@@ -113,6 +115,11 @@ impl Sightings {
         self.logs.last().and_then(|log| log.latest_end).unwrap_or(0)
     }
 
+    /// When the latest reply about the present log arrived, or 0.
+    pub fn shown_at(&self) -> u64 {
+        self.logs.last().map_or(0, |log| log.shown_at)
+    }
+
     fn is_watched(&self, stream: &str, topic: &str) -> bool {
         self.topic.is_some_and(|watched| watched.0 == stream && watched.1 == topic)
     }
@@ -122,7 +129,8 @@ impl Sightings {
         if self.logs[log + 1..].iter().any(|later| !later.looks.is_empty()) {
             return;
         }
-        let SightedLog { looks, latest_end, former_end, .. } = &mut self.logs[log];
+        let SightedLog { looks, latest_end, former_end, shown_at, .. } = &mut self.logs[log];
+        *shown_at = look.at;
         *latest_end = Some(look.end);
         // A reply without messages does not tell a log of one message from an empty one.
         former_end

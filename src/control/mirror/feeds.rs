@@ -85,8 +85,13 @@ impl MirrorFeeds {
         self.places.len() - self.retired.len()
     }
 
+    /// The topic and the partition of a feed.
+    pub fn place_of(&self, feed: FeedId) -> Option<(usize, u32)> {
+        self.places.get(&feed).copied()
+    }
+
     pub fn topic_of(&self, feed: FeedId) -> Option<usize> {
-        self.places.get(&feed).map(|(topic, _)| *topic)
+        self.place_of(feed).map(|(topic, _)| topic)
     }
 
     /// The topic and partition of each of these feeds that is ours and has copied a message.

@@ -399,9 +399,11 @@ impl ClusterSurvey {
             is_leader_silent || failures.any(|at| round.began_at.since(at) < ELECTION_PERIOD);
         let as_of = self.date_evidence(round, votes, hidden_period(may_be_electing));
         self.update_evidence(round, heard, as_of);
+        // Before the first choice, a reader may have asked any node.
+        let is_behind = |node: &SurveyedNode| matches!(node.view.health, NodeHealth::Behind(_));
         if let Evidence::Majority(majority) = &mut self.view.evidence
             && has_moved
-            && self.view.in_use.is_some()
+            && (self.view.in_use.is_some() || self.nodes.iter().any(is_behind))
         {
             majority.moved_at = Some(now);
         }

@@ -145,9 +145,9 @@ impl TopicLedgers {
         by: &Observer<'_>,
     ) {
         let ledger = self.get(saved, id);
-        let before = ledger.identities();
+        let before = (ledger.identities(), ledger.highest_end());
         ledger.observe_reply(shown, saved.cursor(id).witness(), by, cx.now.mono);
-        if ledger.identities() != before {
+        if (ledger.identities(), ledger.highest_end()) != before {
             cx.request(Action::Save);
         }
         report_losses(cx, name, ledger);
@@ -155,7 +155,7 @@ impl TopicLedgers {
 
     /// Returns whether the head of the log in this `row` of a lookup must be polled.
     pub fn poll_head(&mut self, row: &PartitionInfo) -> bool {
-        self.by_partition.get_mut(&row.id).is_some_and(|ledger| ledger.poll_head(row.end()))
+        self.by_partition.get_mut(&row.id).is_some_and(|ledger| ledger.poll_head(row))
     }
 
     /// Takes the reply to that poll. Returns whether it has ended a log, so that a lookup must show
@@ -251,14 +251,14 @@ impl TopicLedgers {
     pub fn report_heads(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        name: &TopicName,
+        by: &Observer<'_>,
         rows: &[PartitionInfo],
     ) {
         for row in rows {
             let ledger = self.by_partition.get_mut(&row.id);
             if let Some(ledger) = ledger.filter(|it| it.balance().is_closed) {
-                ledger.observe_later_start(row.start(), cx.now.mono);
-                report_losses(cx, name, ledger);
+                ledger.observe_unread_start(row.start(), by, cx.now.mono);
+                report_losses(cx, by.topic, ledger);
             }
         }
     }

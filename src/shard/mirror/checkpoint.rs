@@ -73,6 +73,8 @@ pub(crate) struct MirrorCheckpoint {
     messages_lost_after_ack: u64,
     /// The losses without a gap record, until the shard reports them.
     unreported_losses: Vec<Loss>,
+    /// How many messages of the newest gap were reported while the feed was stopped.
+    pub reported_gap_messages: u64,
     /// Whether the destination may hold copies beyond the position, which nobody has counted yet.
     may_have_unacked_copies: bool,
     /// The destination offset from which the copies of earlier logs have been reported as lost.
@@ -105,6 +107,7 @@ impl MirrorCheckpoint {
             lost_send_at: (is_started && !is_clean && maps_offsets).then_some(now),
             messages_lost_after_ack: 0,
             unreported_losses: Vec::new(),
+            reported_gap_messages: 0,
             may_have_unacked_copies: is_started && !is_clean && maps_offsets,
             earlier_logs_end: u64::MAX,
             last_error: String::new(),
@@ -636,6 +639,7 @@ impl MirrorCheckpoint {
     /// `end`, and records the offsets in between as a gap.
     pub fn skip_as_gap(&mut self, ctx: &Ctx<'_>, to: Move, end: u64) {
         let from = self.state_entry.position;
+        self.reported_gap_messages = to.reported();
         let to = to.to();
         // If the only copied message is missing at the destination, it is not recorded as a gap
         // yet. Only the next append shows whether it was lost or removed by retention.

@@ -14,6 +14,9 @@ pub(crate) enum MirrorEvent {
     /// The ends of backlogs, and where the destination has stored the copies of a balanced mirror,
     /// according to the state files. The event is sent before the feed is added.
     SavedAcks(SavedAcks),
+    /// The partition's encoded ledger, which the provisioner has kept until now. The event is sent
+    /// before the feed is added, or when its retired topic returns.
+    Ledger(Vec<u8>),
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.
     LoopDetected(String),

@@ -100,6 +100,11 @@ impl Feed {
         self.kept_copy.gap_cause.take()
     }
 
+    /// Returns once how many messages of the newest gap the ledger has reported already.
+    pub fn take_reported_gap_messages(&mut self) -> u64 {
+        std::mem::take(&mut self.parts.checkpoint.reported_gap_messages)
+    }
+
     pub fn take_unreported_losses(&mut self) -> Vec<Loss> {
         self.parts.checkpoint.take_unreported_losses()
     }
@@ -165,6 +170,10 @@ impl Feed {
         if self.cutover_pause.is_none() {
             self.parts.upstream.close_ended_logs(&mut self.parts.checkpoint, ctx, self.stage);
         }
+        // A stop for expired messages names them itself.
+        if self.parts.health.is_error() && !self.parts.health.has_reason(reason::OFFSET_EXPIRED) {
+            self.parts.upstream.history_mut().count_while_stopped(&mut self.parts.checkpoint, ctx);
+        }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
@@ -173,7 +182,7 @@ impl Feed {
             let has_queue = !self.parts.destination.writer().is_empty();
             self.parts.upstream.confirm_end_if_read(&self.parts.checkpoint, ctx, has_queue);
         }
-        self.save_known_log(ctx);
+        self.parts.save_known_log(ctx);
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
@@ -186,14 +195,6 @@ impl Feed {
             )
         {
             self.parts.destination.leader_mut().release_other_node_conns(ctx);
-        }
-    }
-
-    /// Requests a regular save for a new witness or backlog. A feed that drains has a last save.
-    fn save_known_log(&mut self, ctx: &mut Ctx<'_>) {
-        let has_news = self.parts.upstream.history_mut().poll_save(&self.parts.checkpoint, ctx);
-        if has_news && self.entry().is_some() && !ctx.draining {
-            self.parts.checkpoint.mark_changed(ctx);
         }
     }
 
@@ -316,6 +317,10 @@ impl Feed {
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
         let reason = if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER };
         self.parts.set_status(ctx, reason, "");
+        if self.stage == FeedStage::Paused && ctx.conns.is_up(self.parts.upstream.conn()) {
+            // The ledger needs a comparison of the nodes, which begins once they are known.
+            self.parts.request_roster(ctx, RequestPurpose::UpstreamRoster);
+        }
         if self.stage != FeedStage::Paused && !self.parts.destination.writer().is_waiting() {
             self.parts.checkpoint.pause(self.has_resumed());
             self.leave_stage_for(ctx, FeedStage::Paused);
@@ -763,7 +768,8 @@ impl Feed {
                 findings.empty_topic_partition_count = Some(partitions)
             }
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
-            MirrorEvent::Renamed(_)
+            MirrorEvent::Ledger(_)
+            | MirrorEvent::Renamed(_)
             | MirrorEvent::RenamedHere(_)
             | MirrorEvent::EndAfterRename { .. }
             | MirrorEvent::Discovered

@@ -26,7 +26,7 @@ use crate::ingest::iggy::log_identity::{
     Ending, Judge, KnownLog, Observation, ShownLog, ShownMessage, Verdict,
 };
 use crate::sabotage::Sabotage;
-use crate::shard::event::{FeedSpec, Output};
+use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
@@ -55,7 +55,7 @@ pub(crate) struct UpstreamHistory {
     /// Its message counts only while the checkpoint has no last one.
     witness: Witness,
     is_witness_unsaved: bool,
-    /// It counts nothing until the feed has a position. The provisioner's ledger does until then.
+    /// A feed without a position gets it from the provisioner.
     ledger: Ledger,
     renames: Renames,
     /// Whether the end that the reader knows no longer counts as a backlog.
@@ -89,7 +89,7 @@ impl UpstreamHistory {
             is_witness_unsaved: false,
             ledger: match &spec.saved {
                 Some(entry) => Ledger::of_entry(entry, &SavedLog::default()),
-                None => Ledger::new(spec.partition),
+                None => Ledger::unread(spec.partition, spec.upstream_created_at, None, 0),
             },
             renames: Renames::default(),
             has_dropped_backlog: false,
@@ -161,6 +161,9 @@ impl UpstreamHistory {
                 if matches!(stop, Some((StopCause::HistoryLost, _))) {
                     self.ledger.close(LossCause::Rewritten, 0, Millis(0));
                 }
+            }
+            MirrorEvent::Ledger(ref bytes) => {
+                Ledger::decode(bytes).into_iter().for_each(|it| self.ledger.take_over(it))
             }
             MirrorEvent::Renamed(created_at) => self.renames.insert(created_at),
             MirrorEvent::RenamedHere(created_at) => {
@@ -273,6 +276,25 @@ impl UpstreamHistory {
         verdict
     }
 
+    /// Returns the status to wait in, unless the whole cluster has no message below `start`. The
+    /// control thread then looks for a node that has more.
+    pub fn doubt_start(
+        &self,
+        ctx: &mut Ctx<'_>,
+        known: &KnownLog,
+        start: u64,
+    ) -> Option<(Reason, String)> {
+        let by = self.node.observer(ctx.conns);
+        // The latest comparison may be older than a purge.
+        let is_current = !by.may_show_ended_log() && !self.ledger.awaits_comparison(&by);
+        if is_current && by.confirms_start(known, start) {
+            return None;
+        }
+        ctx.outputs.push(self.node.comparison_request(known.partition));
+        let detail = format!("the upstream log has no message below offset {start}");
+        Some(self.node.describe_doubt(ctx, ctx.now.mono, detail))
+    }
+
     /// Takes the poll of the witness for a feed that does not copy. A reply without that message
     /// proves nothing, because retention may have removed it.
     pub fn handle_idle_poll(
@@ -292,30 +314,19 @@ impl UpstreamHistory {
             Some(Ending::Rewritten(_)) => self.ledger.observe_other_log(shown.end),
             _ if verdict != Verdict::Continue || shown.first.is_none() => {}
             _ if is_witness => self.ledger.observe_poll(shown.end, &by, now),
-            _ if checkpoint.state_entry().last.is_none() => {
+            _ if checkpoint.state_entry().last.is_none()
+                && by.confirms_head(known.partition, shown) =>
+            {
                 self.adopt_witness(checkpoint, shown.first)
             }
             _ => {}
         }
     }
 
-    /// If that poll has not returned the witness, returns the request for a node that has it. A
-    /// node that lacks the first messages of a new log would otherwise hide a purge.
-    pub fn doubt_missing_anchor(
-        &self,
-        checkpoint: &MirrorCheckpoint,
-        conns: &Conns,
-        shown: ShownLog,
-    ) -> Option<Output> {
-        let known = self.known_log(checkpoint);
-        let is_missing = shown.first.is_none_or(|first| first.offset > shown.from);
-        let is_confirmed = self.node.observer(conns).confirms_start(&known, shown.from + 1);
-        (is_missing && !is_confirmed).then(|| self.node.comparison_request(known.partition))
-    }
-
     /// Returns whether a feed that does not copy must poll the head of a later log.
     pub fn poll_head(&mut self) -> bool {
-        self.ledger.has_later_log() && self.ledger.poll_head(self.balance().later_end)
+        let row = self.topic.row().filter(|_| self.ledger.has_later_log());
+        row.is_some_and(|row| self.ledger.poll_head(&row))
     }
 
     /// Shows the ledger a reply that the judge may not get to see.
@@ -353,8 +364,7 @@ impl UpstreamHistory {
         }
     }
 
-    /// Shows a lookup to the ledger, unless the provisioner counts the log or `from` and `to` were
-    /// swapped.
+    /// Shows a lookup to the ledger, unless `from` and `to` were swapped.
     pub fn count_lookup(
         &mut self,
         checkpoint: &MirrorCheckpoint,
@@ -362,10 +372,10 @@ impl UpstreamHistory {
         info: Option<&TopicInfo>,
         now: Now,
     ) {
-        let Some(entry) = checkpoint.entry_with_position() else { return };
-        if !info.is_some_and(|info| entry.is_reversed(info.created_at)) {
+        let entry = checkpoint.entry_with_position();
+        if !info.zip(entry).is_some_and(|(info, entry)| entry.is_reversed(info.created_at)) {
             let before = self.balance().later_end;
-            self.ledger.record_position(entry.position);
+            self.ledger.record_position(checkpoint.position());
             self.ledger.observe_lookup(info, &self.node.observer(conns), now);
             self.is_stop_outdated |= self.follows_changes()
                 && (self.ledger.has_losses() || self.balance().later_end < before);

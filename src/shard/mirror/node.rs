@@ -7,7 +7,7 @@ use crate::batch::TopicName;
 use crate::config::MirrorPlan;
 use crate::iggy_client::event::ConnId;
 use crate::ingest::iggy::evidence::Evidence;
-use crate::ingest::iggy::log_identity::{KnownLog, Observer};
+use crate::ingest::iggy::log_identity::Observer;
 use crate::shard::event::Output;
 use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::clusters::KnownClusters;
@@ -66,23 +66,5 @@ impl UpstreamNode {
         let cluster = self.plan.from.key.clone();
         let topic = self.topic.clone();
         Output::ToControl(ShardMessage::CompareStarts { cluster, topic, partition })
-    }
-
-    /// Returns the status to wait in, unless the whole cluster has no message below `start`. The
-    /// control thread then looks for a node that has more.
-    pub fn doubt_start(
-        &self,
-        ctx: &mut Ctx<'_>,
-        known: &KnownLog,
-        start: u64,
-    ) -> Option<(Reason, String)> {
-        let by = self.observer(ctx.conns);
-        // The latest comparison may be older than a purge that this node has missed.
-        if by.confirms_start(known, start) && !by.may_show_ended_log() {
-            return None;
-        }
-        ctx.outputs.push(self.comparison_request(known.partition));
-        let detail = format!("the upstream log has no message below offset {start}");
-        Some(self.describe_doubt(ctx, ctx.now.mono, detail))
     }
 }

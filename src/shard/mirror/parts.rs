@@ -26,6 +26,7 @@ use crate::net::error::ConnFailure;
 use crate::pacing::PacedTransfer;
 use crate::sabotage::Sabotage;
 use crate::shard::event::{FeedSpec, Output};
+use crate::shard::message::ShardMessage;
 use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
@@ -536,6 +537,21 @@ impl MirrorFeedComponents {
             || ((is_good || reason == reason::SETTLING) && self.destination.is_in_outage());
         if !is_masked {
             self.health.set_condition(reason, detail.into(), ctx.now);
+        }
+    }
+
+    /// Requests a regular save for a new witness or backlog. A feed that drains has a last save.
+    /// One without a position has no entry, so its ledger goes into the control file.
+    pub fn save_known_log(&mut self, ctx: &mut Ctx<'_>) {
+        let MirrorFeedComponents { config, upstream, checkpoint, .. } = self;
+        let has_news = upstream.history_mut().poll_save(checkpoint, ctx);
+        let ledger = upstream.history().ledger();
+        if !ledger.is_reading() && (has_news || ctx.draining) {
+            let ledger = ledger.encode(ctx.now.wall);
+            let message = ShardMessage::SaveLedger { feed: config.id, ledger };
+            ctx.outputs.push(Output::ToControl(message));
+        } else if has_news && checkpoint.entry_with_position().is_some() && !ctx.draining {
+            checkpoint.mark_changed(ctx);
         }
     }
 }

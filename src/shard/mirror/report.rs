@@ -63,7 +63,7 @@ impl<'a> FeedReporter<'a> {
         } else if (history.topic().is_deleted() || is_removed)
             && checkpoint.entry_with_position().is_none()
         {
-            // The provisioner reports the backlog of a copy that has not begun.
+            // The ledger reports the backlog of a copy that has not begun.
             Some(checkpoint.position())
         } else if has_other_log {
             is_absent.then(|| checkpoint.position())
@@ -76,8 +76,8 @@ impl<'a> FeedReporter<'a> {
             let is_short = (1..checkpoint.position()).contains(&end)
                 && !checkpoint.is_at_initial_offset(self.parts.config.plan.initial_offset);
             // The messages of a log that is too short may all be new.
-            let is_doubted =
-                history.is_contradicted() || (!self.is_copying && balance.later_waiting > 0);
+            let has_later_log = history.ledger().is_reading() && balance.later_waiting > 0;
+            let is_doubted = history.is_contradicted() || (!self.is_copying && has_later_log);
             let is_known = reader.knows_end() && !is_short && !is_doubted;
             // What upstream has shown waits until it is copied or reported.
             is_known.then_some(end.max(balance.end))

@@ -140,6 +140,7 @@ impl ScheduledFeed {
         let report = |change| Output::ToControl(ShardMessage::Loss(self.source.clone(), change));
         match &mut self.feed {
             AnyFeed::Mirror(feed) => {
+                self.gap_reporter.leave_out(feed.take_reported_gap_messages());
                 let mut change =
                     feed.entry().and_then(|it| self.gap_reporter.poll_change(it, now.wall));
                 if let Some(LedgerChange::Record(loss)) = &mut change

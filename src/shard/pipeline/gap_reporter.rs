@@ -20,6 +20,12 @@ impl GapReporter {
         GapReporter { gaps: entry.counters.gaps, messages: entry.counters.gap_messages }
     }
 
+    /// Leaves this many messages of a new gap out, because another report has counted them.
+    pub fn leave_out(&mut self, messages: u64) {
+        self.gaps += u64::from(messages > 0);
+        self.messages += messages;
+    }
+
     /// Returns what has changed in the gaps of `entry` since the last call.
     pub fn poll_change(&mut self, entry: &FeedState, now: UnixMicros) -> Option<LedgerChange> {
         let before = std::mem::replace(self, GapReporter::new(entry));

@@ -50,6 +50,7 @@ impl Trial {
     pub fn restart_leader(&mut self, millis: u64) {
         let leader = self.leader();
         self.tell(&format!("node {leader} restarts, and the incomplete node leads"));
+        self.sim.world.sightings.handle_interruption(self.sim.world.agenda.wall());
         self.headless_node.as_mut().expect("such a node").leads = true;
         self.replicate_to_headless_node();
         self.sim.hide_node(EAST, leader);

@@ -64,6 +64,14 @@ impl Content {
         self
     }
 
+    /// What a restore leaves of a log that a reply has shown as `expired` below this offset. A
+    /// mirror does not go back to those messages, so they must still be reported as lost.
+    pub fn after_restore(mut self, expired: u64) -> Content {
+        let end = self.entries.last().map_or(0, |entry| entry.offset + 1);
+        self.log_start = self.log_start.max(expired.min(end));
+        self
+    }
+
     fn held(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| entry.offset >= self.log_start)
     }
@@ -82,9 +90,16 @@ struct Life {
     trims: Vec<(u64, u64)>,
     /// The offset after the last message that was copied or unwanted when the log ended.
     final_position: u64,
-    /// Retention had removed the offsets below this one before a crash. No later reply tells them
-    /// from skipped offsets, so only a look at the log before the crash counts for them.
-    untraceable_below: u64,
+}
+
+impl Life {
+    /// After a crash, no reply tells the offsets that retention has removed before the `first` look
+    /// from skipped ones. Only a look at the log before the crash counts for them.
+    fn untraceable_below(&self, first: Option<&Look>) -> u64 {
+        let looked_at = first.map_or(self.began_at, |look| look.at);
+        let trim = self.trims.iter().rfind(|(at, _)| *at <= looked_at && self.content.skipped > 0);
+        trim.map_or(0, |(_, start)| *start)
+    }
 }
 
 /// The events after which a mirror may send a message again. None excuses a missing message.
@@ -110,6 +125,8 @@ pub struct Oracle {
     copied: BTreeSet<Serial>,
     /// The messages of the first log below `owed_from`.
     unwanted: BTreeSet<Serial>,
+    /// The messages that a producer has written again, until they are copied again.
+    awaiting_second_copy: BTreeSet<Serial>,
     /// The number of the newest message, plus one.
     written: usize,
     /// Whether an old message has been appended or restored after newer ones.
@@ -134,13 +151,13 @@ impl Oracle {
             first_serial: 0,
             trims: Vec::new(),
             final_position: 0,
-            untraceable_below: 0,
         };
         Oracle {
             grace,
             lives: vec![first],
             copied: BTreeSet::new(),
             unwanted: BTreeSet::new(),
+            awaiting_second_copy: BTreeSet::new(),
             written: 0,
             has_returned_messages: false,
             has_recovered: false,
@@ -160,6 +177,13 @@ impl Oracle {
 
     pub fn content(&self) -> &Content {
         &self.life().content
+    }
+
+    /// The start of the present log just before this time, or 0 if the mirror does not read it.
+    pub fn start_before(&self, time: u64) -> u64 {
+        let is_read = self.ended_logs() == 0 || self.has_position(self.life());
+        let trim = self.life().trims.iter().rfind(|(at, _)| is_read && *at < time);
+        trim.map_or(0, |(_, start)| *start)
     }
 
     /// Changes whenever the topic or the partition is replaced.
@@ -194,6 +218,7 @@ impl Oracle {
         if serial < self.written {
             self.handle_return(serial);
         }
+        self.awaiting_second_copy.extend(self.repeats.rewritten.get(&serial));
         self.written = self.written.max(serial + 1);
         self.life_mut().content.entries.push(Entry { offset, serial, appended_at: now });
     }
@@ -210,7 +235,6 @@ impl Oracle {
         self.life_mut().final_position = position;
         let creation = self.creation() + usize::from(origin == Origin::Creation);
         let trims = Vec::from_iter((content.log_start > 0).then_some((now, content.log_start)));
-        let untraceable_below = if content.skipped > 0 { content.log_start } else { 0 };
         self.lives.push(Life {
             creation,
             began_at: now,
@@ -218,7 +242,6 @@ impl Oracle {
             first_serial: self.written,
             trims,
             final_position: 0,
-            untraceable_below,
         });
     }
 
@@ -248,6 +271,7 @@ impl Oracle {
     pub fn handle_copy(&mut self, serial: Serial) {
         let is_newest = self.copied.last() < Some(&serial);
         let is_first_copy = self.copied.insert(serial);
+        self.awaiting_second_copy.remove(&serial);
         let Repeats { may_repeat, has_false_new_log, copies_any_log, .. } = self.repeats;
         let is_rewritten = self.repeats.rewritten.contains(&serial);
         if may_repeat || is_rewritten || (has_false_new_log && copies_any_log) {
@@ -360,7 +384,11 @@ impl Oracle {
 
     /// The offset after the last message of a log that is copied or unwanted.
     fn position(&self, life: &Life) -> u64 {
-        let last = life.content.entries.iter().rfind(|entry| !self.is_outstanding(entry.serial));
+        let is_passed = |serial: Serial| {
+            let is_due = serial < life.first_serial && self.awaiting_second_copy.contains(&serial);
+            !self.is_outstanding(serial) && !is_due
+        };
+        let last = life.content.entries.iter().rfind(|entry| is_passed(entry.serial));
         last.map_or(0, |entry| entry.offset + 1)
     }
 
@@ -377,7 +405,7 @@ impl Oracle {
         let is_known =
             |log: &usize| !sightings.looks(*log).is_empty() || self.has_position(&self.lives[*log]);
         for log in (0..self.lives.len()).filter(is_known) {
-            let mut owed_from = self.lives[log].untraceable_below;
+            let mut owed_from = self.lives[log].untraceable_below(sightings.looks(log).first());
             if let Some((previous, offsets)) = owed.last_mut()
                 && let Some(position) = self.hidden_position(sightings, *previous, log)
             {
@@ -414,7 +442,7 @@ impl Oracle {
             (look.end < old_end && stays_short) || (look.has_messages && is_in_time)
         };
         let is_hidden = old.creation == new.creation && !sightings.looks(log).iter().any(reveals);
-        is_hidden.then(|| if self.has_restored_state { *start } else { self.position(old) })
+        is_hidden.then(|| self.position(old).max(if self.has_restored_state { *start } else { 0 }))
     }
 
     /// `seen - owed_from - copied - waiting`.

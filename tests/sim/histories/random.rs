@@ -397,6 +397,43 @@ fn a_partition_that_was_added_again_and_has_lost_the_anchor_is_copied_once() {
 }
 
 #[test]
+fn a_node_without_the_first_messages_of_a_new_log_hides_no_purge() {
+    [1049, 2618, 8826].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn a_stopped_feed_reports_what_retention_takes() {
+    [1078, 5226, 9885].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn a_feed_continues_the_ledger_of_the_provisioner() {
+    [1768, 2800].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn a_start_that_has_fallen_shows_another_log() {
+    [4423, 4906, 5160, 7496].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+    run_seed(Engine::Routed, 8644);
+}
+
+#[test]
+fn a_rewrite_just_after_unsaved_copies_is_noticed() {
+    [4737, 5778].into_iter().for_each(|seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+fn a_source_that_starts_paused_has_its_nodes_compared() {
+    [Engine::Plain, Engine::Routed].into_iter().for_each(|engine| run_seed(engine, 8047));
+}
+
+#[test]
+fn an_unread_log_that_was_shorter_meanwhile_is_reported() {
+    run_seed(Engine::Plain, 3349);
+    run_seed(Engine::Routed, 3294);
+}
+
+#[test]
 fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
     [1031, 1064, 1254].into_iter().for_each(|seed| run_pinned_seed(Engine::Routed, seed));
 }

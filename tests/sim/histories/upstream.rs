@@ -36,6 +36,8 @@ pub struct Producer {
 pub struct UpstreamBackup {
     log: Log,
     content: Content,
+    /// The number of its log.
+    number: usize,
     /// The oracle's count of creations at that time.
     pub creation: usize,
 }
@@ -242,7 +244,8 @@ impl Trial {
         self.tell("upstream is backed up");
         let log = self.log().clone();
         let content = self.oracle.content().clone();
-        UpstreamBackup { log, content, creation: self.oracle.creation() }
+        let number = self.oracle.ended_logs();
+        UpstreamBackup { log, content, number, creation: self.oracle.creation() }
     }
 
     /// Upstream returns with the backup, and gives out the later offsets again.
@@ -256,7 +259,9 @@ impl Trial {
             self.repair_nodes();
         }
         *self.log() = backup.log;
-        self.recover(backup.content);
+        let expired = self.oracle.start_before(self.sim.world.sightings.shown_at());
+        let is_same_log = backup.number == self.oracle.ended_logs();
+        self.recover(backup.content.after_restore(if is_same_log { expired } else { 0 }));
         self.start();
         self.run_for(NOTICE / 1000 + self.setup.reset_grace);
     }

@@ -161,7 +161,8 @@ impl Checks {
         topic: &mut ProvisionedTopic,
         records: &mut ControlRecords,
     ) -> CheckOutcome {
-        if let Some(partition) = topic.uncopied.poll_head() {
+        if let Some(partition) = topic.upstream.as_ref().and_then(|it| topic.uncopied.poll_head(it))
+        {
             return CheckOutcome::Ask(ProvisionStep::PollHead { partition });
         }
         let next_round = now.mono + self.plan.discovery_interval;

@@ -279,9 +279,14 @@ impl DeletedTopics {
     }
 
     fn revive(&mut self, topic: &mut ProvisionedTopic, rounds: &mut ProvisionRounds) {
-        topic.positioned.iter().for_each(|partition| topic.uncopied.hand_over(*partition));
+        // A feed that still took its topic for deleted would close the logs that it is given.
+        rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(false));
+        for partition in topic.added.difference(&topic.remote) {
+            let event = topic.uncopied.hand_over(*partition);
+            rounds.events.extend(event.map(|event| ((topic.index, *partition), event)));
+        }
+        topic.uncopied.ledgers.retain(|partition, _| !topic.positioned.contains(partition));
         self.stages.remove(&topic.name);
         rounds.records.set_retired(&topic.name.upstream, None);
-        rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(false));
     }
 }

@@ -3,16 +3,17 @@
 //! Rounds supply the lookups. While a pause or the destination holds the rounds up, a *sweep*
 //! repeats the upstream lookup of each topic that has an uncopied log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::uncopied::{EndedBacklog, UncopiedLogs};
-use super::{Provisioner, Side};
+use super::{NewFeed, Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::{Polled, TopicInfo, Verify};
 use crate::ingest::iggy::ledger::{Ledger, LossCause};
 use crate::ingest::iggy::log_identity::Observer;
+use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::shown_log;
 use crate::statefile::FeedState;
 use crate::statefile::witness::Witness;
@@ -20,19 +21,14 @@ use crate::status::losses::Loss;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The pause between two sweeps, and what each topic of a sweep adds to it.
-pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_MILLIS_PER_TOPIC: u64 = 10;
 
-/// A feed that reports its first position this soon after an ending may have copied the ended log.
-const REPORT_DELAY: Duration = Duration::from_secs(2);
-
-/// An ended backlog that a rename or a feed's report may still show to be no loss.
+/// An ended backlog that a rename may still show to be no loss.
 struct PendingLoss {
     name: TopicPlan,
     backlog: EndedBacklog,
-    found_at: Now,
-    /// The partitions whose feeds may have had a position that they had not reported yet.
-    unreported: BTreeSet<u32>,
+    found_at: UnixMicros,
     awaits_listing: bool,
 }
 
@@ -42,15 +38,13 @@ pub(super) struct Endings {
     /// The topics that the current sweep has yet to look up.
     sweep: Vec<TopicPlan>,
     next_sweep_at: Millis,
-    /// The topics with a feed that has stopped before it had a position.
-    stopped: BTreeSet<TopicPlan>,
 }
 
 impl Endings {
     /// Records that a listing which began at this time has been searched for renames.
     pub fn handle_listed(&mut self, began_at: UnixMicros) {
         for loss in &mut self.pending {
-            loss.awaits_listing &= began_at < loss.found_at.wall;
+            loss.awaits_listing &= began_at < loss.found_at;
         }
     }
 
@@ -59,41 +53,10 @@ impl Endings {
         self.pending.iter().any(|loss| loss.awaits_listing)
     }
 
-    /// Takes the report of a feed that has no position, or that has just got one.
-    pub fn handle_feed(&mut self, topic: &ProvisionedTopic, has_stopped: bool) {
-        if has_stopped {
-            self.stopped.insert(topic.name.clone());
-        } else if topic.added.is_subset(&topic.positioned) {
-            self.stopped.remove(&topic.name);
-        }
-    }
-
     /// Lets a sweep poll the head that the topic's lookup has asked for.
     pub fn continue_sweep(&mut self, topic: &ProvisionedTopic) {
         if matches!(topic.step, ProvisionStep::PollHead { .. }) && topic.uncopied.is_held_up {
             self.sweep.push(topic.name.clone());
-        }
-    }
-
-    /// When a loss stops waiting for the reports of feeds.
-    pub fn next_due(&self, now: Millis) -> Millis {
-        let times = self.pending.iter().map(|loss| loss.found_at.mono + REPORT_DELAY);
-        times.filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
-    }
-
-    /// Records that the feed of a partition has reported its first position. The feed reports the
-    /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
-    /// of more messages than the feed has `seen`, because the feed began after that purge, nor if
-    /// it began in another topic or after a hold-up.
-    pub fn handle_position(&mut self, topic: &ProvisionedTopic, partition: u32, seen: u64) {
-        for loss in self.pending.iter_mut().filter(|loss| loss.name == topic.name) {
-            let is_unread = loss.backlog.was_held_up
-                || topic.bearers.began_elsewhere(loss.backlog.first.topic, partition);
-            let is_purged = loss.backlog.first.cause.is_purge();
-            let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
-            if loss.unreported.remove(&partition) && !(is_purged && is_unseen) && !is_unread {
-                loss.backlog.counts.remove(&partition);
-            }
         }
     }
 }
@@ -102,7 +65,7 @@ impl Provisioner {
     /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
     /// be older than an earlier one, which would look like a purge.
     pub(super) fn count_lookup(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
-        let is_held_up = self.is_held_up(name);
+        let is_held_up = self.is_held_up();
         let Some(topic) = self.topics.get_mut(name) else { return };
         topic.uncopied.is_held_up = is_held_up;
         // Discovery decides when its topics count as deleted.
@@ -110,7 +73,9 @@ impl Provisioner {
             return;
         }
         let deleted_created_at = self.deleted.predecessor(name);
-        let has_feed = |id: u32| deleted_created_at.is_none() && topic.positioned.contains(&id);
+        let is_local = |id| topic.added.contains(&id) && !topic.remote.contains(&id);
+        let has_feed =
+            |id| deleted_created_at.is_none() && (is_local(id) || topic.positioned.contains(&id));
         let uncopied = &mut topic.uncopied;
         if let Some(info) = info {
             uncopied.topic_created_at = info.created_at;
@@ -124,9 +89,11 @@ impl Provisioner {
         }
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
         uncopied.ledgers.values_mut().for_each(|ledger| ledger.observe_lookup(info, &by, now));
-        self.collect_endings(now, name, info.is_some());
+        self.collect_endings(now, name);
         if let Some(topic) = self.topics.get_mut(name).filter(|_| deleted_created_at.is_none()) {
-            topic.uncopied.hand_over_settled(&topic.positioned);
+            let is_needed =
+                |id: &u32, it: &mut Ledger| !topic.positioned.contains(id) || it.is_in_doubt();
+            topic.uncopied.ledgers.retain(is_needed);
         }
     }
 
@@ -137,69 +104,71 @@ impl Provisioner {
         let shown = shown_log(0, 0, polled, &polled.scan(Verify::FramingOnly).unwrap_or_default());
         let by = Observer::new(&name.upstream, &self.rounds.evidence, self.plan.reset_grace);
         ledger.observe_reply(shown, Witness::default(), &by, now.mono);
-        self.collect_endings(now, name, true);
-        self.topics.get_mut(name).into_iter().for_each(|topic| topic.uncopied.handle_head(id));
+        self.collect_endings(now, name);
     }
 
-    /// Whether the copy of this topic cannot begin.
-    pub(super) fn is_held_up(&self, name: &TopicPlan) -> bool {
-        self.are_all_held_up() || self.endings.stopped.contains(name)
-    }
-
-    /// Whether a pause or the destination keeps all copies from beginning.
-    fn are_all_held_up(&self) -> bool {
+    /// Whether a pause or the destination keeps the copies from beginning.
+    pub(super) fn is_held_up(&self) -> bool {
         self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some()
+    }
+
+    /// Moves the ledger of a partition without a position to the feed that is being made.
+    pub(crate) fn hand_over(&mut self, feed: &NewFeed) -> Option<MirrorEvent> {
+        let (topic, _) = self.topic(feed.topic).filter(|_| feed.saved.is_none())?;
+        topic.uncopied.hand_over(feed.partition)
+    }
+
+    /// Takes the ledger of a feed that has no position yet, to save it.
+    pub(crate) fn handle_feed_ledger(&mut self, (topic, partition): (usize, u32), bytes: Vec<u8>) {
+        let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
+        topic.uncopied.handle_feed_ledger(partition, bytes);
+        self.rounds.records.save_backlogs(topic, true);
     }
 
     /// Closes the logs of a topic that discovery counts as deleted.
     pub(super) fn close_deleted_logs(&mut self, now: Now, name: &TopicPlan) {
         let Some(topic) = self.topics.get_mut(name) else { return };
         topic.uncopied.ledgers.values_mut().for_each(|ledger| ledger.close_later_logs(now.mono));
-        self.collect_endings(now, name, false);
+        self.collect_endings(now, name);
     }
 
-    /// Takes the losses of the topic's ledgers. A topic that `exists` may still get feeds.
-    fn collect_endings(&mut self, now: Now, name: &TopicPlan, exists: bool) {
+    /// Takes the losses of the topic's ledgers.
+    fn collect_endings(&mut self, now: Now, name: &TopicPlan) {
         let Some(topic) = self.topics.get_mut(name) else { return };
         // A cutover reports what it leaves behind, and a skipped copy is not to be copied.
         if topic.is_held || self.is_cut_over || self.rounds.is_skipped(name) {
             topic.uncopied = UncopiedLogs::default();
         }
-        // In a group, etcd has a feed's position before the feed sends anything.
-        let awaits_feeds = exists && self.rounds.sharing.is_none();
         let has_own_feeds = self.deleted.predecessor(name).is_none();
+        let mut is_replaced = false;
         for mut backlog in topic.uncopied.take_endings() {
             let cause = backlog.first.cause;
-            // Only a purge can have put a feed into another log without its noticing.
-            if has_own_feeds && !cause.is_purge() && !backlog.was_held_up {
+            // Only a purge can have put another member into another log without its noticing.
+            if has_own_feeds && !cause.is_purge() {
                 let is_begun = |id: u32| {
                     topic.positioned.contains(&id)
                         && !topic.bearers.began_elsewhere(backlog.first.topic, id)
                 };
                 backlog.counts.retain(|partition, _| !is_begun(*partition));
             }
-            // A feed may have copied these messages just before the ending.
-            let has_been_released = topic.uncopied.has_been_released();
-            if (backlog.was_held_up || has_been_released) && !topic.added.is_empty() {
+            // The feed of another member may report these messages too.
+            if has_own_feeds && backlog.counts.keys().any(|id| topic.remote.contains(id)) {
                 backlog.first.certain_end = backlog.first.first;
             }
             topic.uncopied.unreported_endings += 1;
-            let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
-            let is_replaced = matches!(cause, LossCause::Replaced | LossCause::Displaced);
-            if let Some(discovery) = self.discovery.as_mut().filter(|_| is_replaced) {
-                self.watched.forget_listing(&name.upstream.stream);
-                discovery.list_again(&name.upstream.stream);
-                discovery.hurry(now);
-            }
+            let may_be_renamed = matches!(cause, LossCause::Replaced | LossCause::Displaced);
+            is_replaced |= may_be_renamed;
             self.endings.pending.push(PendingLoss {
                 name: name.clone(),
-                found_at: now,
-                unreported: unreported.copied().collect(),
-                awaits_listing: is_replaced && self.discovery.is_some(),
+                found_at: now.wall,
+                awaits_listing: may_be_renamed && self.discovery.is_some(),
                 backlog,
             });
         }
         self.rounds.records.save_backlogs(topic, false);
+        if is_replaced {
+            self.list_again(now, name);
+        }
     }
 
     /// Takes a position that some member of the group has saved in etcd.
@@ -208,10 +177,10 @@ impl Provisioner {
         let is_first = topic.positioned.insert(entry.partition);
         let is_dormant = self.deleted.has_dormant_feeds(name);
         let is_ahead = topic.uncopied.exceeds(entry.partition, entry.position);
-        if !is_dormant && (is_ahead || topic.uncopied.is_unconfirmed(entry.partition)) {
+        if !is_dormant && is_ahead {
             topic.request_own_lookup(topic.round_at);
         } else if is_first || entry.upstream_created_at == topic.uncopied.topic_created_at {
-            topic.uncopied.hand_over(entry.partition);
+            topic.uncopied.ledgers.remove(&entry.partition);
         }
         topic.bearers.insert(entry.upstream_created_at);
         topic.bearers.set_position(entry.upstream_created_at, entry.partition, entry.position);
@@ -224,11 +193,7 @@ impl Provisioner {
             let is_renamed = |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.first.topic);
             backlog.first.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed)
         };
-        let is_due = |loss: &mut PendingLoss| {
-            let is_reported =
-                loss.unreported.is_empty() || now.mono >= loss.found_at.mono + REPORT_DELAY;
-            is_renamed(loss) || (is_reported && !loss.awaits_listing)
-        };
+        let is_due = |loss: &mut PendingLoss| is_renamed(loss) || !loss.awaits_listing;
         let due: Vec<_> = self.endings.pending.extract_if(.., is_due).collect();
         let lost = due.iter().filter(|loss| !is_renamed(loss));
         let losses = lost.flat_map(|loss| self.divide_by_names(loss, now.wall)).collect();
@@ -273,8 +238,7 @@ impl Provisioner {
 
     /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.
     pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
-        let is_held_up = self.are_all_held_up() || !self.endings.stopped.is_empty();
-        if !is_held_up || self.is_cut_over || self.in_flight.is_full() {
+        if !self.is_held_up() || self.is_cut_over || self.in_flight.is_full() {
             return Err(Millis::NEVER);
         }
         let retry_at = self.rounds.link(Side::Upstream).retry_at;
@@ -301,10 +265,9 @@ impl Provisioner {
     fn needs_sweep(&self, now: Millis, topic: &ProvisionedTopic) -> bool {
         let listed_count = self.listed(&topic.name).map_or(0, |it| it.partitions as usize);
         let has_uncopied_log = !topic.uncopied.is_empty()
-            || (self.lists_now() && topic.positioned.len() < listed_count)
+            || (self.lists_now() && topic.added.len() < listed_count)
             || self.deleted.predecessor(&topic.name).is_some();
         let is_copied = !topic.is_held
-            && self.is_held_up(&topic.name)
             && topic.step != ProvisionStep::Ended
             && !self.rounds.is_skipped(&topic.name)
             && !self.deleted.contains(&topic.name);

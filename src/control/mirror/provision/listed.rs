@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use super::endings::SWEEP_INTERVAL;
 use super::topic::{CLOCK_SLACK, ProvisionStep};
 use super::watched::WatchedReplies;
 use super::{Notice, Output, Provisioner, Side, copies_of};
@@ -74,10 +73,14 @@ impl Provisioner {
     pub(super) fn compare_lookup(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
         let Some(topic) = self.topics.get(name).filter(|it| !it.is_missing) else { return };
         let before = topic.upstream.as_ref().map(|it| it.created_at);
-        if before.is_some()
-            && before != info.map(|it| it.created_at)
-            && let Some(discovery) = &mut self.discovery
-        {
+        if before.is_some() && before != info.map(|it| it.created_at) {
+            self.list_again(now, name);
+        }
+    }
+
+    /// Lists the topic's stream now, because the topic may have another name.
+    pub(super) fn list_again(&mut self, now: Now, name: &TopicPlan) {
+        if let Some(discovery) = &mut self.discovery {
             self.watched.forget_listing(&name.upstream.stream);
             discovery.list_again(&name.upstream.stream);
             discovery.hurry(now);
@@ -218,32 +221,10 @@ impl Provisioner {
             Some(CopyVerdict::NotBegun) => false,
             Some(_) => feed.position > 0 || !feed.gaps.is_empty(),
         };
-        // The counter includes the messages of a log that the feed has seen purged.
-        let seen = feed.upstream_end.max(feed.counters.messages);
-        if has_position && topic.positioned.insert(feed.partition) {
-            self.endings.handle_position(topic, feed.partition, seen);
-            self.endings.handle_feed(topic, false);
-        } else if !has_position {
-            self.endings.handle_feed(topic, feed.condition.status == Status::Error);
-        }
-        if self.deleted.has_dormant_feeds(&topic.name) {
-            return;
-        }
-        let created_at = topic.uncopied.topic_created_at;
-        let is_replaced = topic.bearers.began_elsewhere(created_at, feed.partition);
-        let is_ahead = topic.uncopied.exceeds(feed.partition, if is_replaced { 0 } else { seen });
-        if is_ahead || (has_position && topic.uncopied.is_unconfirmed(feed.partition)) {
-            // The log may have been purged. A lookup must show that before the log has grown again.
-            if has_position {
-                topic.request_own_lookup(now.mono);
-            } else if feed.knows_end {
-                topic.request_own_lookup(topic.round_at + SWEEP_INTERVAL);
-            }
-        } else if has_position {
-            topic.uncopied.hand_over(feed.partition);
+        topic.positioned.extend(has_position.then_some(feed.partition));
+        let is_saved = feed.condition.status == Status::Running || feed.durable_position > 0;
+        if is_saved && has_position && topic.uncopied.handle_saved_by_feed(feed.partition) {
             self.rounds.records.save_backlogs(topic, false);
-        } else {
-            topic.uncopied.record_shown_end(feed.partition, feed.upstream_end);
         }
     }
 
@@ -257,6 +238,7 @@ impl Provisioner {
     /// Records that a shard has dropped a feed.
     pub(crate) fn handle_dropped(&mut self, now: Now, topic: usize, partition: u32) {
         self.set_local(topic, partition, false);
+        self.topic(topic).into_iter().for_each(|(topic, _)| topic.uncopied.take_back(partition));
         // The next listing ends a forgotten topic, and finds its successor.
         if self.deleted.may_hide_messages() {
             self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));

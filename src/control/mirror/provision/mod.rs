@@ -192,7 +192,10 @@ impl Provisioner {
             if let Some(start) = records.start_of(&topic.name) {
                 topic.recall(start);
             }
-            if let Some(uncopied) = UncopiedLogs::restored(records, &topic.name) {
+            if let Some(mut uncopied) = UncopiedLogs::restored(records, &topic.name) {
+                // The state file of a feed has a newer ledger, unless the feed is dormant.
+                let is_dormant = self.deleted.has_dormant_feeds(&topic.name);
+                uncopied.ledgers.retain(|id, _| is_dormant || !topic.positioned.contains(id));
                 topic.bearers.insert(uncopied.topic_created_at);
                 topic.uncopied = uncopied;
             }
@@ -627,7 +630,7 @@ impl Provisioner {
     /// The next request, or the time to sleep until. It may be called while requests are in flight,
     /// and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
-        let wake_at = self.listing_due().min(self.endings.next_due(now.mono));
+        let wake_at = self.listing_due();
         loop {
             match self.next_topic(now.mono) {
                 Ok((key, _)) if self.use_watched_lookup(now, &key) => {}
@@ -800,13 +803,12 @@ impl Provisioner {
         }
         let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
-        let is_held_up = self.is_held_up(key);
+        let is_held_up = self.is_held_up();
         let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.records.handle_topic(topic);
         if let Some(start) = self.rounds.records.start_of(key) {
             for (partition, ledger) in &mut topic.uncopied.ledgers {
-                let is_earliest = !self.rounds.records.skips_messages();
-                start.offsets.get(partition).inspect(|it| ledger.fix_start(**it, is_earliest));
+                start.offsets.get(partition).inspect(|it| ledger.fix_start(**it));
             }
         }
         self.rounds.records.save_backlogs(topic, is_held_up);

@@ -328,7 +328,7 @@ impl ControlRecords {
     }
 
     /// Whether a copy begins after the messages that its log has already.
-    pub(super) fn skips_messages(&self) -> bool {
+    fn skips_messages(&self) -> bool {
         self.initial == InitialOffset::Latest || self.start_time.is_some()
     }
 

@@ -280,6 +280,18 @@ impl MirrorTask {
         self.feeds.borrow().topic_of(feed)
     }
 
+    /// Takes the ledger of a feed that has no position. The next report of a shard saves it, but
+    /// none may follow if the source is ending.
+    pub(in crate::control) fn save_ledger(&self, control: &Control, feed: FeedId, ledger: Vec<u8>) {
+        let place = self.feeds.borrow().place_of(feed);
+        if let Some((machine, place)) = self.machine.borrow_mut().as_mut().zip(place) {
+            machine.handle_feed_ledger(place, ledger);
+            if self.ending.is_set() {
+                self.save_records(control, machine);
+            }
+        }
+    }
+
     /// The provisioner has found a partition.
     fn handle_found(
         &self,
@@ -383,9 +395,10 @@ impl MirrorTask {
         let lasting = machine.lasting_events(feed.topic);
         let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
         let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
+        let ledger = machine.hand_over(&feed);
         let spec = machine.spec(feed, id, generation);
         let acks = acks.map(MirrorEvent::SavedAcks);
-        for event in recalled.into_iter().chain(acks).chain(lasting).chain(hold) {
+        for event in [recalled, acks, ledger, hold].into_iter().flatten().chain(lasting) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
         control.send(shard, Input::AddFeed(Box::new(spec)));

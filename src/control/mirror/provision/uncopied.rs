@@ -1,10 +1,10 @@
-//! Holds the ledgers of the logs that no feed would report as lost: those in which no feed has a
-//! position, and those that have taken the name of a retired topic.
+//! Holds the ledgers of the logs that no feed would report as lost: those that have no feed
+//! on this daemon, and those that have taken the name of a retired topic.
 //!
-//! A partition's ledger is dropped when its feed has a position. If the copy was held up, or the
-//! feed has seen fewer messages than that ledger, the log may have been purged just before the feed
-//! began. The ledger then stays until another lookup and a poll of the head have shown whether that
-//! is so.
+//! A ledger moves to the partition's feed when that is made. Until the feed has an entry in a state
+//! file, its ledger is still saved from here. In a group, the other members drop theirs when etcd
+//! shows a position. If that lies below the end which they have seen, the log may have been purged
+//! just before the feed began, so they wait for another lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,9 @@ use twox_hash::XxHash3_64;
 
 use super::records::ControlRecords;
 use crate::config::TopicPlan;
-use crate::ingest::iggy::ledger::{Balance, Ledger, LogLoss, LossCause};
+use crate::iggy_wire::TopicInfo;
+use crate::ingest::iggy::ledger::{Ledger, LogLoss, LossCause};
+use crate::shard::mirror::event::MirrorEvent;
 use crate::statefile::control::TopicLedgers;
 use crate::status::losses::Loss;
 use crate::time::UnixMicros;
@@ -25,12 +27,10 @@ pub(super) struct UncopiedLogs {
     pub topic_created_at: u64,
     /// The creation time of each topic and the id of each partition in which a log has ended.
     ended: BTreeSet<(u64, u32)>,
-    /// The partitions whose head is polled once more, because their feeds have a position.
-    awaits_head: BTreeSet<u32>,
+    /// The latest bytes of the ledgers that have moved to feeds without a position.
+    of_feeds: BTreeMap<u32, Vec<u8>>,
     /// Whether a pause or the destination keeps the copy from beginning.
     pub is_held_up: bool,
-    /// Whether that has happened while a log had a backlog.
-    was_held_up: bool,
     /// How many endings wait for their report.
     pub unreported_endings: usize,
     /// How many purges have been seen.
@@ -47,9 +47,6 @@ pub(super) struct EndedBacklog {
     pub counts: BTreeMap<u32, u64>,
     /// The end offsets of those logs that the topic had when it was first seen under this name.
     pub ends: BTreeMap<u32, u64>,
-    /// Whether the partition has another log now, and the copy of the ended logs was held up. A
-    /// feed that has begun meanwhile has then most likely begun in the next log.
-    pub was_held_up: bool,
     earlier_purges: u64,
 }
 
@@ -64,25 +61,25 @@ impl UncopiedLogs {
             }
             None => ledgers_of_known_ends(records, name)?,
         };
-        let was_held_up = !ledgers.is_empty();
-        Some(UncopiedLogs { topic_created_at, ledgers, was_held_up, ..UncopiedLogs::default() })
+        Some(UncopiedLogs { topic_created_at, ledgers, ..UncopiedLogs::default() })
     }
 
     pub fn to_save(&self) -> TopicLedgers {
         let unread = self.ledgers.iter().filter(|(_, ledger)| ledger.has_later_log());
-        let ledgers = unread.map(|(id, ledger)| (*id, ledger.encode(UnixMicros(0)))).collect();
+        let own = unread.map(|(id, ledger)| (*id, ledger.encode(UnixMicros(0))));
+        let ledgers = self.of_feeds.clone().into_iter().chain(own).collect();
         TopicLedgers { created_at: self.topic_created_at, ledgers }
     }
 
-    /// The next partition whose head must be polled. A copy that begins at once needs none.
-    pub fn poll_head(&mut self) -> Option<u32> {
-        let due = self.ledgers.iter_mut().find_map(|(id, ledger)| {
-            let Balance { later_end, later_waiting, .. } = ledger.balance();
-            let is_wanted = later_waiting > 0 && (self.is_held_up || self.was_held_up);
-            (is_wanted && ledger.poll_head(later_end)).then_some(*id)
+    /// The next partition of this lookup whose head must be polled. A copy that begins at once
+    /// needs none.
+    pub fn poll_head(&mut self, info: &TopicInfo) -> Option<u32> {
+        let mut rows = info.partitions.iter().filter(|_| self.is_held_up);
+        let due = rows.find(|row| {
+            let ledger = self.ledgers.get_mut(&row.id);
+            ledger.is_some_and(|it| it.balance().later_waiting > 0 && it.poll_head(row))
         });
-        self.was_held_up = due.is_some() || (self.was_held_up && !self.ledgers.is_empty());
-        due
+        due.map(|row| row.id)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -103,40 +100,27 @@ impl UncopiedLogs {
         ledger.is_some_and(|ledger| ledger.balance().later_end > end || ledger.is_in_doubt())
     }
 
-    /// Whether the copy was held up, and may have begun since.
-    pub fn has_been_released(&self) -> bool {
-        self.was_held_up && !self.is_held_up
+    /// Moves the ledger of a partition to its feed.
+    pub fn hand_over(&mut self, partition: u32) -> Option<MirrorEvent> {
+        let bytes = self.ledgers.remove(&partition)?.encode(UnixMicros(0));
+        self.of_feeds.insert(partition, bytes.clone());
+        Some(MirrorEvent::Ledger(bytes))
     }
 
-    /// Whether the copy of this partition was held up, so that its log may have been replaced since
-    /// the latest look.
-    pub fn is_unconfirmed(&self, partition: u32) -> bool {
-        self.was_held_up && self.ledgers.contains_key(&partition)
+    /// Takes the latest bytes of a feed's ledger, unless that has come from a state file.
+    pub fn handle_feed_ledger(&mut self, partition: u32, bytes: Vec<u8>) {
+        self.of_feeds.entry(partition).and_modify(|known| *known = bytes);
     }
 
-    /// After a lookup, leaves the logs of the `positioned` partitions to their feeds, unless they
-    /// are in doubt or their heads are yet to be compared.
-    pub fn hand_over_settled(&mut self, positioned: &BTreeSet<u32>) {
-        self.ledgers.retain(|id, ledger| {
-            if !positioned.contains(id) || ledger.is_in_doubt() {
-                return true;
-            }
-            ledger.restart_grace_periods();
-            self.was_held_up && self.awaits_head.insert(*id)
-        });
+    /// Records that a feed saves its ledger itself. Returns whether that is news.
+    pub fn handle_saved_by_feed(&mut self, partition: u32) -> bool {
+        self.of_feeds.remove(&partition).is_some()
     }
 
-    /// Records that the head of this partition has been compared.
-    pub fn handle_head(&mut self, partition: u32) {
-        if self.awaits_head.contains(&partition) {
-            self.hand_over(partition);
-        }
-    }
-
-    /// Leaves the log of this partition to its feed.
-    pub fn hand_over(&mut self, partition: u32) {
-        self.ledgers.remove(&partition);
-        self.awaits_head.remove(&partition);
+    /// Takes the ledger back from a feed that was dropped before it had a position.
+    pub fn take_back(&mut self, partition: u32) {
+        let ledger = self.of_feeds.remove(&partition).and_then(|bytes| Ledger::decode(&bytes));
+        self.ledgers.extend(ledger.map(|ledger| (partition, ledger)));
     }
 
     /// Takes the losses of all ledgers, and joins those of one ending.
@@ -145,14 +129,12 @@ impl UncopiedLogs {
         for (&partition, ledger) in &mut self.ledgers {
             for loss in ledger.take_losses(|_| true) {
                 let is_of_partition = !loss.may_be_renamed() && !loss.cause.is_purge();
-                let has_next_log = loss.cause.is_purge() || loss.cause == LossCause::AddedAgain;
                 let key = (loss.topic, loss.cause, is_of_partition.then_some(partition));
                 let ending = endings.entry(key).or_insert_with(|| EndedBacklog {
                     partition,
                     first: loss,
                     counts: BTreeMap::new(),
                     ends: BTreeMap::new(),
-                    was_held_up: self.was_held_up && has_next_log,
                     earlier_purges: self.purges,
                 });
                 *ending.counts.entry(partition).or_default() += loss.count();

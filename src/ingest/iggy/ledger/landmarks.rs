@@ -6,8 +6,8 @@
 //! such a message, so it counts whichever node has answered. A server's clock can go back at a
 //! restart, so a log's last landmark is also its newest one.
 //!
-//! While nobody reads a log, the ledger's owner polls its *head*, which is its first message,
-//! whenever a lookup shows another end.
+//! While nobody reads, the ledger's owner *probes* a log whenever a lookup shows other offsets. It
+//! polls the *head* of the log, which is its first message, or the anchor of the read log.
 
 use std::time::Duration;
 
@@ -19,8 +19,10 @@ use crate::ingest::iggy::log_identity::{Ending, KnownLog, Observation, Observer,
 use crate::statefile::witness::{AppendTime, Witness};
 use crate::time::Millis;
 
-/// A new log may have the length of the old one, so the head is also polled at this interval.
-pub(super) const HEAD_INTERVAL: Duration = Duration::from_secs(30);
+/// A new log may have the length of the old one, so a log is also probed at this interval.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while the node lacks messages that another one may have.
+const UNCONFIRMED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The messages with the lowest and the highest offset that polls have shown of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,10 +70,17 @@ impl Log {
         self.landmarks.is_some_and(|it| it.precede(message))
     }
 
-    /// Whether the message is at an offset that this log had lost before any poll could show it.
-    fn was_emptied_above(&self, message: AppendTime) -> bool {
-        let has_seen_none = self.landmarks.is_none_or(|it| it.first.offset >= self.emptied_at);
-        has_seen_none && message.offset < self.emptied_at
+    /// Whether this log had lost the message at `offset` before any poll could show an earlier one.
+    /// Only its start then tells it from a log that has this message.
+    pub(super) fn has_begun_above(&self, offset: u64) -> bool {
+        let start = self.start.max(self.emptied_at);
+        offset < start && self.landmarks.is_none_or(|it| it.first.offset >= start)
+    }
+
+    /// Returns whether the log must be probed, once for each range of offsets in a lookup.
+    fn poll_probe(&mut self, row: &PartitionInfo) -> bool {
+        let offsets = row.start()..row.end();
+        std::mem::replace(&mut self.probed, offsets.clone()) != offsets && offsets.end > 0
     }
 
     /// Whether this log has taken the place of the `former` one in the same partition.
@@ -87,18 +96,38 @@ impl Log {
 }
 
 impl Ledger {
-    /// Returns whether the head must be polled, once for each `end` that a lookup has shown.
-    pub fn poll_head(&mut self, end: u64) -> bool {
-        let read = self.read.as_mut().filter(|_| end != self.position);
-        let present = self.later.last_mut().or(read);
-        present.is_some_and(|log| std::mem::replace(&mut log.probed_end, end) != end && end > 0)
+    /// Makes the probes due whose interval has passed. One purge is often followed by another, so
+    /// each lookup is followed by a probe until the reader has closed a log that has ended.
+    pub(super) fn renew_probes(&mut self, now: Millis) {
+        if self.read.as_ref().is_some_and(|log| log.ending.is_some() && !log.is_closed) {
+            self.later.iter_mut().for_each(|log| log.probed = 0..0);
+        }
+        for log in self.read.iter_mut().chain(&mut self.later) {
+            if now >= *log.probe_again_at.get_or_insert(now + PROBE_INTERVAL) {
+                log.probe_again_at = None;
+                log.probed = 0..0;
+            }
+        }
     }
 
-    /// Returns whether a poll must identify the read log, because none has shown its messages yet.
-    pub fn poll_identity(&mut self) -> bool {
-        let unseen = self.read.as_ref().filter(|log| log.landmarks.is_none());
-        let end = unseen.filter(|_| self.later.is_empty()).map(|log| log.seen);
-        end.is_some_and(|end| self.poll_head(end))
+    /// Returns whether the head of the present log must be polled. A lookup has shown this `row`.
+    pub fn poll_head(&mut self, row: &PartitionInfo) -> bool {
+        let read = self.read.as_mut().filter(|_| row.end() != self.position);
+        self.later.last_mut().or(read).is_some_and(|log| log.poll_probe(row))
+    }
+
+    /// Returns whether the anchor must be polled. It shows whether the backlog in this `row` is the
+    /// read log's, and whether a log that was too short for a while is still the same.
+    pub fn poll_anchor(&mut self, row: &PartitionInfo) -> bool {
+        let Some(log) = self.read.as_mut().filter(|log| !log.is_closed) else { return false };
+        let has_anchor = self.position > 0 && log.landmarks.is_some();
+        let is_undecided = match log.ending {
+            None => row.end() > self.position || log.owed_end() > self.position,
+            Some(LossCause::Shortened) if has_anchor => row.end() >= self.position,
+            Some(LossCause::Shortened) => log.owed_end() > self.position,
+            Some(_) => false,
+        };
+        is_undecided && log.poll_probe(row)
     }
 
     /// Whether a poll has shown a log whose topic only the next lookup can name.
@@ -130,6 +159,10 @@ impl Ledger {
         by: &Observer<'_>,
         now: Millis,
     ) {
+        if !by.confirms_head(self.partition, shown) {
+            let logs = self.read.iter_mut().chain(&mut self.later);
+            logs.for_each(|log| log.probe_again_at = Some(now + UNCONFIRMED_PROBE_INTERVAL));
+        }
         let Some(first) = shown.first.filter(|it| it.appended_at > 0) else { return };
         let message = first.append_time();
         self.file_ends_before(message);
@@ -145,7 +178,6 @@ impl Ledger {
         } else if !self.later.is_empty() {
             self.observe_later_message(message, shown.end, now);
             self.observe_later_tail(message, shown.end, by, now);
-            self.count_unreported_head(message.offset, now);
         } else if !contradicts(witness, shown) || self.read.iter().any(|it| it.precedes(message)) {
             self.observe_message(message, shown.end, now);
         }
@@ -173,13 +205,14 @@ impl Ledger {
     /// that the landmarks of the read log do not cover is kept apart until the next lookup.
     pub(super) fn observe_message(&mut self, message: AppendTime, end: u64, now: Millis) {
         let Some(read) = &mut self.read else { return };
-        if self.position == 0 && read.was_emptied_above(message) {
+        if self.position == 0 && read.has_begun_above(message.offset) {
             self.losses.extend(read.loss(
                 LossCause::Rewritten,
                 read.owed_from..read.emptied_at,
                 now,
             ));
             read.owed_from = 0;
+            read.start = 0;
             read.emptied_at = 0;
         }
         if let Some(former) = self.polled.take_if(|log| log.precedes(message)) {
@@ -203,10 +236,8 @@ impl Ledger {
     pub(super) fn observe_later_message(&mut self, message: AppendTime, end: u64, now: Millis) {
         let Some(mut present) = self.later.pop() else { return };
         let differs = |it: Landmarks| it.first.offset == message.offset && it.first != message;
-        // The reported start identifies a log of which no message was seen.
-        let is_below_start = present.was_emptied_above(message)
-            || (self.read.is_some() && message.offset < present.owed_from);
-        if present.precedes(message) || present.landmarks.map_or(is_below_start, differs) {
+        let is_below_start = present.has_begun_above(message.offset);
+        if present.precedes(message) || is_below_start || present.landmarks.is_some_and(differs) {
             let mut next = present.successor();
             // The latest lookup has already shown the next log, unless that one is shorter.
             if end >= present.seen {
@@ -217,7 +248,8 @@ impl Ledger {
             present = next;
         }
         present.add_message(message, end);
-        let has_ended = |log: &mut Log| present.succeeds(log) || log.was_emptied_above(message);
+        let has_ended =
+            |log: &mut Log| present.succeeds(log) || log.has_begun_above(message.offset);
         for log in Vec::from_iter(self.later.extract_if(.., has_ended)) {
             self.close_later_log(&log, LossCause::Rewritten, now);
         }
@@ -261,8 +293,8 @@ impl Ledger {
         let Some(read) = self.read.as_mut().filter(|log| log.landmarks.is_none()) else { return };
         let later = self.later.last().filter(|log| log.is_in_partition_of(read));
         let Some(head) = later.and_then(|log| Some(log.landmarks?.first)) else { return };
-        // Each node trims by itself, and only the start of the copy is confirmed by a majority.
-        let start = if by.may_lag { read.owed_from } else { read.owed_from.max(read.emptied_at) };
+        // Each node trims by itself, and only `start` is confirmed by a majority.
+        let start = if by.may_lag { read.start } else { read.start.max(read.emptied_at) };
         let witness = Witness { start, ..Witness::default() };
         if head.offset < start && by.shows_fall(&KnownLog { witness, ..read.known(self.partition) })
         {
@@ -292,13 +324,13 @@ impl Ledger {
         let read = self.read.as_mut().filter(|log| log.ending.is_none() && shown.end >= log.seen);
         let Some(log) = read else { return };
         log.earlier = log.earlier.max(shown.end);
-        if !is_believed {
-            return;
+        // The end that comes with a known message is that of the read log at any node.
+        if is_believed || log.landmarks.is_some_and(|it| it.first == head.append_time()) {
+            log.seen = shown.end;
         }
-        log.seen = shown.end;
         // An old head rules out a purge, but not a tail that was lost during an outage.
         let is_old = witness.appended.is_some_and(|known| head.offset <= known.offset);
-        if is_old && self.outage.is_none() {
+        if is_believed && is_old && self.outage.is_none() {
             self.observe_poll(shown.end, by, now);
         }
     }

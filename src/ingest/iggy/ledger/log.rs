@@ -32,14 +32,18 @@ pub(super) struct Log {
     pub ending: Option<LossCause>,
     pub is_closed: bool,
     pub landmarks: Option<Landmarks>,
-    /// The highest end at which a lookup has shown the log without a message.
+    /// The log has no message below this offset.
+    pub start: u64,
+    /// The highest end at which one node has shown the log without a message.
     pub emptied_at: u64,
+    /// The offsets that were reported as expired before a reader came to them.
+    pub reported: Range<u64>,
     /// The ends at the times when upstream went out of sight. The messages below them have existed,
     /// even if a crash has left a hole in their place.
     pub ends_before_outages: Vec<u64>,
-    /// The end for which the head was last polled, and when that poll will be repeated.
+    /// The offsets that the log had when it was last probed, and when it will be probed anyway.
     #[serde(skip)]
-    pub probed_end: u64,
+    pub probed: Range<u64>,
     #[serde(skip)]
     pub probe_again_at: Option<Millis>,
     /// An end that no lookup has to reach yet.
@@ -156,6 +160,19 @@ impl Log {
         }
     }
 
+    /// Records that the log has no message below `start`, and that none of those is owed any more.
+    pub fn raise_start(&mut self, start: u64) {
+        self.start = self.start.max(start);
+        self.owed_from = self.owed_from.max(start);
+    }
+
+    /// The owed offsets from `first` on that a log lacks which begins at `start`. Those that a
+    /// crash has skipped never had a message.
+    pub fn missing_head(&self, first: u64, start: u64) -> Range<u64> {
+        let end = if is_first_after_crash(start) { self.end_before_hole(start) } else { start };
+        first.max(self.owed_from)..end
+    }
+
     /// The highest end below a hole that ends at `to`. The offsets up to it had messages.
     pub fn end_before_hole(&self, to: u64) -> u64 {
         let ends = self.ends_before_outages.iter().copied();
@@ -237,7 +254,7 @@ impl LossCause {
             LossCause::Removed | LossCause::AddedAgain => format!("lost partition {partition}"),
             LossCause::Shortened | LossCause::Rewritten => "was purged or lost its tail".to_owned(),
             LossCause::Cut => "lost its tail in a crash or a restore".to_owned(),
-            LossCause::Expired => "lost the first messages of a new log to retention".to_owned(),
+            LossCause::Expired => "lost messages to retention".to_owned(),
         }
     }
 }

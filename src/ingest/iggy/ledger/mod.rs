@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use self::landmarks::HEAD_INTERVAL;
 use self::log::Log;
 pub(crate) use self::log::{LogLoss, LossCause, POSSIBLE_GAP};
 use self::loose_ends::LooseEnd;
@@ -57,9 +56,6 @@ pub(crate) struct Ledger {
     losses: Vec<LogLoss>,
     /// The append time of the newest known message of the logs that the ledger has left.
     ended_until: u64,
-    /// The creation time of a topic, and the saved start below which its reader will report no
-    /// loss.
-    saved_start: Option<(u64, u64)>,
     /// The creation time of the newest topic that has had the name.
     newest_topic: u64,
     loose_ends: Vec<LooseEnd>,
@@ -70,6 +66,9 @@ pub(crate) struct Ledger {
     is_cut: bool,
     /// The position at which the read log was first shown too short.
     cut_at: u64,
+    /// When a purge was last found.
+    #[serde(skip)]
+    purged_at: Option<Millis>,
     #[serde(skip)]
     position: u64,
     #[serde(skip)]
@@ -159,7 +158,7 @@ impl Ledger {
     pub fn encode(&self, now: UnixMicros) -> Vec<u8> {
         let mut saved = self.clone();
         let open = saved.read.as_mut().filter(|log| !log.is_closed);
-        if let Some((log, end)) = open.zip(self.saving.end) {
+        if let Some((log, end)) = open.zip(self.saving.end).filter(|(log, end)| *end < log.seen) {
             log.limit_to(end.max(self.position));
         }
         saved.handle_outage(now);
@@ -205,6 +204,11 @@ impl Ledger {
             later_end: present.map_or(0, Log::highest_end),
             later_waiting: present.map_or(0, |log| log.highest_end().saturating_sub(log.owed_from)),
         }
+    }
+
+    /// The highest end that may have been the read log's.
+    pub fn highest_end(&self) -> u64 {
+        self.read.as_ref().map_or(0, Log::highest_end)
     }
 
     pub fn partition(&self) -> u32 {
@@ -263,6 +267,11 @@ impl Ledger {
         self.read.as_ref().map_or(Verdict::Continue, verdict)
     }
 
+    /// Whether the comparison of the nodes is older than a purge, so that it confirms no start.
+    pub fn awaits_comparison(&self, by: &Observer<'_>) -> bool {
+        self.purged_at.is_some_and(|at| !by.is_compared_since(at))
+    }
+
     /// If nothing has shown the read log since upstream went out of sight, returns when that was.
     pub fn unseen_since(&self) -> Option<UnixMicros> {
         self.outage.map(|(since, _)| UnixMicros(since))
@@ -273,10 +282,17 @@ impl Ledger {
         self.position = position;
     }
 
-    /// Takes the offset at which the start policy lets the copy of an unread log begin. If that
-    /// `is_earliest`, the reader cannot tell a log that has followed from this one.
-    pub fn fix_start(&mut self, start: u64, is_earliest: bool) {
-        self.saved_start = self.later.last().filter(|_| is_earliest).map(|log| (log.topic, start));
+    /// Continues the ledger that the provisioner has kept while no feed was counting.
+    pub fn take_over(&mut self, unread: Ledger) {
+        if self.read.is_none() {
+            *self = unread;
+        } else if self.later.is_empty() {
+            self.later = unread.later;
+        }
+    }
+
+    /// Takes the offset at which the start policy lets the copy of an unread log begin.
+    pub fn fix_start(&mut self, start: u64) {
         for log in self.later.iter_mut().filter(|log| log.owed_from == NOT_FIXED) {
             log.owed_from = start;
         }
@@ -285,9 +301,10 @@ impl Ledger {
     /// Records that upstream has been out of sight `since` that time.
     pub fn handle_outage(&mut self, since: UnixMicros) {
         self.restart_grace_periods();
-        let Some(log) = self.read.as_mut().filter(|log| log.ending.is_none()) else { return };
         // No later poll may be able to confirm the end that the last lookup has shown. If the log
         // ends meanwhile, that backlog must still be a suspected loss.
+        self.later.iter_mut().for_each(|log| log.earlier = log.earlier.max(log.seen));
+        let Some(log) = self.read.as_mut().filter(|log| log.ending.is_none()) else { return };
         if self.outage.is_none_or(|(_, answered_at)| answered_at.is_some()) {
             log.earlier = log.earlier.max(log.seen);
         }
@@ -300,7 +317,7 @@ impl Ledger {
     pub fn restart_grace_periods(&mut self) {
         for log in self.read.iter_mut().chain(&mut self.later) {
             log.judge.clear();
-            log.probed_end = 0;
+            log.probed = 0..0;
         }
     }
 
@@ -321,6 +338,7 @@ impl Ledger {
         self.file_ends_outside(row);
         topic_created_at.zip(row).inspect(|(topic, row)| self.refile_later_log(*topic, row));
         self.date_unseen_log(by);
+        self.renew_probes(now.mono);
         let mut is_found = self.judge_read_log(info, is_first, by, now.mono);
         let mut logs = std::mem::take(&mut self.later).into_iter().peekable();
         while let Some(mut log) = logs.next() {
@@ -329,12 +347,13 @@ impl Ledger {
                 continue;
             }
             let verdict = log.judge_lookup(self.partition, info, by, now.mono);
-            let is_trimmed = |row: &PartitionInfo| row.start() >= log.seen.max(1);
+            let known_end = log.landmarks.map_or(log.seen.max(1), |it| it.last.offset + 1);
+            let is_trimmed = |row: &PartitionInfo| row.start() >= known_end;
             let ending = match verdict {
                 // A server that is starting may lack a whole topic.
                 Verdict::Doubted(doubt) if doubt.ending == Ending::Deleted => None,
                 Verdict::Doubted(doubt) if self.later.len() == MAX_ITEMS => Some(doubt.ending),
-                // The log was shorter meanwhile, and no message is left to identify it.
+                // The log was shorter meanwhile, and no known message is left to identify it.
                 Verdict::Continue if logs.peek().is_some() && row.is_some_and(is_trimmed) => {
                     Some(Ending::EndFell)
                 }
@@ -349,10 +368,6 @@ impl Ledger {
                 log.enter(row);
                 log.seen = log.seen.max(log.earlier);
             }
-            if now.mono >= *log.probe_again_at.get_or_insert(now.mono + HEAD_INTERVAL) {
-                log.probe_again_at = None;
-                log.probed_end = 0;
-            }
             self.later.push(log);
         }
         if let Some((topic, row)) = topic_created_at.zip(row).filter(|_| !is_found) {
@@ -361,7 +376,6 @@ impl Ledger {
             self.later.push(log);
             self.newest_topic = self.newest_topic.max(topic);
         }
-        row.inspect(|row| self.count_unreported_head(row.start(), now.mono));
     }
 
     /// Whether a lookup leaves the partition out, or comes from a node that still has a former one.
@@ -408,15 +422,16 @@ impl Ledger {
         if std::mem::replace(&mut log.ending, ending).is_none() && ending.is_some() {
             log.proven = log.seen;
         }
+        // Without an anchor, a start that has fallen is as much in doubt as an end that has.
+        let has_fallen = |row: &PartitionInfo| {
+            let has_anchor = self.position > log.start.max(log.emptied_at);
+            !has_anchor && row.messages_count > 0 && log.has_begun_above(row.start())
+        };
+        log.ending = ending.or(row.is_some_and(has_fallen).then_some(Shortened));
         if is_succeeded && matches!(ending, None | Some(Shortened)) && !by.may_show_ended_log() {
             log.ending = Some(Rewritten);
         }
-        // Only its start identifies a log of which no message was seen.
-        let has_older_messages = |row: &PartitionInfo| {
-            log.landmarks.is_none() && row.messages_count > 0 && row.start() < log.owed_from
-        };
-        let is_same = |row: &&PartitionInfo| !is_succeeded && !has_older_messages(row);
-        let Some(row) = row.filter(is_same).filter(|_| ending.is_none()) else { return false };
+        let Some(row) = row.filter(|_| !is_succeeded && log.ending.is_none()) else { return false };
         // A log that has kept its length was not touched during the outage.
         self.outage.take_if(|_| row.end() == log.seen);
         log.is_closed = false;
@@ -489,7 +504,10 @@ impl Ledger {
         }
         self.accepted.into_iter().for_each(|it| log.add_landmark(it));
         // A later log with newer messages is lost. Any other was a lagging view of the read one.
-        self.later.retain(|later| later.succeeds(log));
+        for view in Vec::from_iter(self.later.extract_if(.., |later| !later.succeeds(log))) {
+            let first = view.landmarks.map(|it| it.first).filter(|it| it.offset < log.start);
+            first.into_iter().for_each(|it| log.add_landmark(it));
+        }
         for later in std::mem::take(&mut self.later) {
             self.close_later_log(&later, LossCause::Rewritten, now);
         }
@@ -525,19 +543,23 @@ impl Ledger {
         self.later.iter_mut().for_each(|log| log.seen = log.highest_end());
     }
 
-    /// Records that the present later log has no message below `start`, which is not confirmed.
-    pub fn observe_later_start(&mut self, start: u64, now: Millis) {
-        let Some(log) = self.later.last_mut() else { return };
-        self.losses.extend(log.loss(LossCause::Expired, log.owed_from..start, now));
-        log.owed_from = log.owed_from.max(start);
-    }
-
-    /// Counts what a log that begins at `start` has lost below the saved start of an earlier one.
-    fn count_unreported_head(&mut self, start: u64, now: Millis) {
-        if let ([log], Some((topic, saved))) = (&self.later[..], self.saved_start)
-            && log.topic == topic
-        {
-            self.observe_later_start(start.min(saved), now);
+    /// Counts what retention has taken of the present log, which no reader will come to soon. The
+    /// log begins at `start` according to one node.
+    pub fn observe_unread_start(&mut self, start: u64, by: &Observer<'_>, now: Millis) {
+        let (log, position) = match &mut self.read {
+            Some(read) if read.ending.is_none() => (Some(read), self.position),
+            Some(read) if !read.is_closed => return,
+            _ => (self.later.last_mut(), 0),
+        };
+        let Some(log) = log.filter(|it| by.confirms_start(&it.known(self.partition), start)) else {
+            return;
+        };
+        if let Some(loss) = log.loss(LossCause::Expired, log.missing_head(position, start), now) {
+            let first =
+                if log.reported.end == loss.first { log.reported.start } else { loss.first };
+            log.reported = first..loss.end;
+            log.raise_start(start);
+            self.losses.push(loss);
         }
     }
 
@@ -549,7 +571,9 @@ impl Ledger {
         if std::mem::replace(&mut log.is_closed, true) {
             return None;
         }
-        if !cause.is_purge() {
+        if cause.is_purge() {
+            self.purged_at = Some(now);
+        } else {
             log.proven = log.seen.max(shown_end);
         }
         if let Some((since, until)) = self.outage
@@ -606,11 +630,13 @@ impl Ledger {
 
     /// Forgets all that describes the read log and the position in it.
     fn leave_read_log(&mut self) {
-        let Ledger { partition, read, later, polled, losses, ended_until, newest_topic, .. } =
-            std::mem::take(self);
-        let ended_until = ended_until.max(read.map_or(0, |log| log.newest_time()));
-        *self =
-            Ledger { later, polled, losses, ended_until, newest_topic, ..Ledger::new(partition) };
+        let left = std::mem::replace(self, Ledger::new(self.partition));
+        self.later = left.later;
+        self.polled = left.polled;
+        self.losses = left.losses;
+        self.ended_until = left.ended_until.max(left.read.map_or(0, |log| log.newest_time()));
+        self.newest_topic = left.newest_topic;
+        self.purged_at = left.purged_at;
     }
 
     /// Makes the present log the read one, so that all before it have ended. `row` is its latest
@@ -645,18 +671,16 @@ impl Ledger {
         if let Some(row) = row.filter(|row| Some(row.created_at) >= log.partition) {
             log.enter(&row);
         }
-        // The offsets that a crash has skipped never had a message.
-        let is_hole = is_first_after_crash(start);
-        let known = if is_hole { log.end_before_hole(start) } else { start };
-        let head = log.loss(LossCause::Expired, log.owed_from..known, now);
-        let head = self.read.as_ref().zip(head).map(|(former, head)| {
+        let head = log.loss(LossCause::Expired, log.missing_head(0, start), now).map(|head| {
             // The same partition may have kept messages that were copied before.
-            let is_new = log.is_newer_than(former) && !is_hole && !may_span_hole(head.offsets());
-            LogLoss { certain_end: if is_new { head.end } else { head.first }, ..head }
+            let is_new = self.read.as_ref().is_some_and(|former| log.is_newer_than(former));
+            let has_hole = is_first_after_crash(start) || may_span_hole(head.offsets());
+            LogLoss { certain_end: if is_new && !has_hole { head.end } else { head.first }, ..head }
         });
         self.leave_read_log();
-        let earlier = log.highest_end();
-        self.read = Some(Log { owed_from: log.owed_from.max(start), earlier, ..log });
+        let owed_from = if log.owed_from == NOT_FIXED { 0 } else { log.owed_from };
+        let read = Log { owed_from, earlier: log.highest_end(), probed: 0..0, ..log };
+        self.read.insert(read).raise_start(start);
         self.newest_topic = self.newest_topic.max(topic_created_at);
         head
     }

@@ -17,6 +17,7 @@ pub(crate) struct Accepted<T>(T);
 pub(crate) struct Move {
     to: u64,
     lost: u64,
+    reported: u64,
 }
 
 /// Why the offsets from the position on are not sent.
@@ -72,6 +73,11 @@ impl Move {
     pub fn lost(&self) -> u64 {
         self.lost
     }
+
+    /// How many expired messages the move passes that the ledger has reported already.
+    pub fn reported(&self) -> u64 {
+        self.reported
+    }
 }
 
 impl Ledger {
@@ -100,14 +106,23 @@ impl Ledger {
     /// Counts the offsets from the position up to `to`, and allows the position to pass them.
     pub fn pass(&mut self, to: u64, why: Passing, now: Millis) -> Move {
         let mut lost = 0;
+        let early = self.read.as_ref().map_or(0..0, |log| log.reported.clone());
+        let reported = early.end.min(to).saturating_sub(early.start.max(self.position));
         match why {
-            Passing::Start | Passing::Recorded => {}
+            Passing::Start => self.observe_copy_start(to),
+            Passing::Recorded => {}
             Passing::Copied => self.observe_copies(to, now),
             Passing::Hole => self.observe_hole(self.position..to, now),
             Passing::Expired => lost = self.observe_start(to, now),
         }
         self.position = to;
-        Move { to, lost }
+        Move { to, lost, reported }
+    }
+
+    /// Records that the copy begins at `offset`, which may lie below the start that was expected.
+    fn observe_copy_start(&mut self, offset: u64) {
+        let Some(log) = &mut self.read else { return };
+        log.owed_from = log.owed_from.min(offset.max(log.start));
     }
 
     /// Records that the destination has the offsets below `to`. If no poll has ever shown one of
@@ -136,7 +151,7 @@ impl Ledger {
         self.notice_hidden_purge(0..start, now);
         let Some(log) = &mut self.read else { return 0 };
         let count = start.saturating_sub(log.owed_from.max(self.position));
-        log.owed_from = log.owed_from.max(start);
+        log.raise_start(start);
         count
     }
 

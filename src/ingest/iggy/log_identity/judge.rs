@@ -48,10 +48,12 @@ impl Verdict {
         }
     }
 
-    /// Whether one node shows a shorter or an older log, and no comparison of the nodes has yet.
+    /// Whether one node shows a shorter, an older or a fuller log, and no comparison of the nodes
+    /// has yet.
     pub fn awaits_comparison(self) -> bool {
         let Verdict::Doubted(Doubt { ending, is_likely: false, .. }) = self else { return false };
-        matches!(ending, Ending::EndFell | Ending::Rewritten(Contradiction::OlderMessage(_)))
+        use Contradiction::{OlderMessage, StartFell};
+        matches!(ending, Ending::EndFell | Ending::Rewritten(OlderMessage(_) | StartFell(_)))
     }
 
     /// The ending, if it is proven or likely.

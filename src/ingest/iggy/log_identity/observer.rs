@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::KnownLog;
+use super::{KnownLog, ShownLog};
 use crate::batch::TopicName;
 use crate::ingest::iggy::evidence::{AgreedStart, AgreedTopic, Evidence};
 use crate::sabotage::Sabotage;
@@ -76,6 +76,15 @@ impl<'a> Observer<'a> {
         start == 0 || self.is_alone() || is_confirmed || Sabotage::MinorityShowsStart.is_on()
     }
 
+    /// Whether the cluster lacks the messages that a poll of this `partition` has skipped. A node
+    /// that lacks the first messages of a new log would otherwise hide a purge.
+    pub fn confirms_head(&self, partition: u32, shown: ShownLog) -> bool {
+        let topic_created_at = self.evidence.topic(self.topic).map_or(0, |it| it.created_at);
+        let known = KnownLog { topic_created_at, partition, ..KnownLog::default() };
+        let start = shown.first.map_or(shown.end, |first| first.offset);
+        start <= shown.from || self.confirms_start(&known, start)
+    }
+
     /// Whether the cluster has messages below the known start.
     pub fn shows_fall(&self, known: &KnownLog) -> bool {
         self.is_alone()
@@ -120,7 +129,7 @@ impl<'a> Observer<'a> {
 
     /// Whether the nodes have been compared since that time, so that this one is known to be in
     /// step.
-    pub(super) fn is_compared_since(&self, since: Millis) -> bool {
+    pub fn is_compared_since(&self, since: Millis) -> bool {
         self.is_alone() || self.is_newer_than(since) || Sabotage::MinorityShowsFork.is_on()
     }
 

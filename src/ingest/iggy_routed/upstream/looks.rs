@@ -99,7 +99,7 @@ impl Looks {
                 topic.looked_at = cx.now.mono;
                 topic.ledgers.observe_lookup(cx, subject, info.as_ref(), &by, is_acked);
                 let rows = info.map(|info| info.partitions).unwrap_or_default();
-                topic.ledgers.report_heads(cx, by.topic, &rows);
+                topic.ledgers.report_heads(cx, &by, &rows);
                 for row in rows.iter().filter(|row| topic.ledgers.poll_head(row)) {
                     self.requests.push_back(UpstreamRequest::Poll(index, row.id));
                 }
@@ -115,6 +115,9 @@ impl Looks {
                 let has_ended = topic.ledgers.observe_head(cx, (by.topic, saved), id, shown, &by);
                 if has_ended && self.requests.back() != Some(&lookup) {
                     self.requests.push_back(lookup);
+                }
+                if !by.confirms_head(id, shown) {
+                    session.request_comparison(cx, index, id);
                 }
             }
             _ => {}

@@ -226,11 +226,12 @@ impl UpstreamSession {
         if let Some(known) = known.filter(|_| has_moved) {
             let detail = self.describe_other(index, info.created_at, known);
             let name = &self.plan.topics[index].upstream;
+            let by = self.nodes.observer(&self.plan, index);
             let topic = &mut self.topics[index];
             let unread = topic.ledgers.close(cx, (name, saved), None, LossCause::Replaced);
             let problem = problem_in(name, None, reason::HISTORY_CHANGED, detail);
             apply_on_history_changed(&self.plan, cx, problem, unread)
-                .inspect_err(|_| topic.ledgers.report_heads(cx, name, &topic.rows))?;
+                .inspect_err(|_| topic.ledgers.report_heads(cx, &by, &topic.rows))?;
             match is_younger {
                 true => topic.ledgers.end_reading(None, cx.now.mono),
                 false => topic.ledgers.clear(),

@@ -62,21 +62,19 @@ impl UpstreamSession {
         if self.waits_for_removal(cx, (topic, id), cursor, polled) {
             return Ok(AnswerEffect::None);
         }
-        let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
-        let records = match polled.scan(verify) {
-            Ok(records) => records,
-            // The messages before the bad one are delivered first.
-            Err(_) if self.partition(topic, id).handle_damaged(cursor) => {
-                return Ok(AnswerEffect::None);
-            }
-            Err(error) => {
-                let detail = self.about(topic, id, &error.to_string());
-                return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
-            }
+        let Some(records) = self.scan((topic, id), cursor, polled)? else {
+            return Ok(AnswerEffect::None);
         };
         self.count_reply(cx, position, (topic, id), polled, &records);
         if self.waits_for_majority(cx, (topic, id), has_first_messages) {
             return Ok(AnswerEffect::None);
+        }
+        let lacks_anchor = records.first().is_some_and(|it| it.first_offset() == cursor.next);
+        if lacks_anchor && cursor.next > 0 && self.topics[topic].ledgers.balance(id).has_other_log()
+        {
+            let has_moved =
+                self.leave_log(cx, &mut position.topics[place], (topic, id), is_acked)?;
+            return Ok(if has_moved { AnswerEffect::Moved } else { AnswerEffect::None });
         }
         let partition = self.partition(topic, id);
         let reply = PollReply { polled, records, connection, asked_at };
@@ -115,6 +113,24 @@ impl UpstreamSession {
             position.expired = position.expired.saturating_add(skipped);
         }
         Ok(effect)
+    }
+
+    /// Returns the records of a reply, or `None` if those before a bad one are to be polled first.
+    fn scan(
+        &mut self,
+        (topic, id): (usize, u32),
+        cursor: PartitionCursor,
+        polled: &Polled,
+    ) -> Result<Option<Vec<Record>>, SourceError> {
+        let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
+        match polled.scan(verify) {
+            Ok(records) => Ok(Some(records)),
+            Err(_) if self.partition(topic, id).handle_damaged(cursor) => Ok(None),
+            Err(error) => {
+                let detail = self.about(topic, id, &error.to_string());
+                Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail))
+            }
+        }
     }
 
     /// Shows the ledger an answer that may wait in a queue, or be dropped.
@@ -213,21 +229,17 @@ impl UpstreamSession {
         let by = self.nodes.observer(&self.plan, topic);
         let ledgers = &mut self.topics[topic].ledgers;
         let has_ended = is_empty && ledgers.balance(id).has_other_log();
+        let awaits_comparison = ledgers.get(saved, id).awaits_comparison(&by);
         match outcome {
             Begins(start) | Expired(start) | Vanished(start)
-                if !by.confirms_start(&known, start) =>
+                if !by.confirms_start(&known, start) || awaits_comparison =>
             {
                 self.request_comparison(cx, topic, id);
                 self.partition(topic, id).doubt_start();
                 self.wait(now, topic, id);
             }
             Expired(_) | Hole(_) | Vanished(_) if !is_acked => self.await_acks(now, topic, id),
-            _ if has_ended && !is_acked => self.await_acks(now, topic, id),
-            _ if has_ended => {
-                let detail = self.about(topic, id, "it has another log than the one that was read");
-                self.end_log(cx, saved, (topic, id), LossCause::Rewritten, detail)?;
-                return Ok(true);
-            }
+            _ if has_ended => return self.leave_log(cx, saved, (topic, id), is_acked),
             Begins(_) | Expired(_) | Hole(_) => {
                 self.skip(cx, (topic, id), saved, outcome, end)?;
                 return Ok(true);
@@ -250,6 +262,24 @@ impl UpstreamSession {
             }
         }
         Ok(false)
+    }
+
+    /// Leaves a log whose successor the ledger has seen, once all that was read `is_acked`. Returns
+    /// whether it has.
+    fn leave_log(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        (topic, id): (usize, u32),
+        is_acked: bool,
+    ) -> Result<bool, SourceError> {
+        if is_acked {
+            let detail = self.about(topic, id, "it has another log than the one that was read");
+            self.end_log(cx, saved, (topic, id), LossCause::Rewritten, detail)?;
+        } else {
+            self.await_acks(cx.now.mono, topic, id);
+        }
+        Ok(is_acked)
     }
 
     /// Handles a log that has no message at the `missing` offsets, which reach up to its end. If
@@ -360,12 +390,13 @@ impl UpstreamSession {
         let UpstreamTopic { partitions, ledgers, rows, .. } = &mut self.topics[topic];
         partitions.get_mut(id as usize).map(std::mem::take);
         self.nodes.handle_ending();
+        let by = self.nodes.observer(&self.plan, topic);
         let unread = ledgers.close(cx, (name, saved), Some(id), cause);
         // At offset 0 no policy applies, because the next log is read from the same offset.
         if saved.cursor(id).next > 0 {
             let problem = problem_in(name, Some(id), reason::ROUTED_HISTORY_LOST, detail);
             apply_on_history_changed(&self.plan, cx, problem, unread)
-                .inspect_err(|_| ledgers.report_heads(cx, name, rows))?;
+                .inspect_err(|_| ledgers.report_heads(cx, &by, rows))?;
         }
         ledgers.end_reading(Some(id), cx.now.mono);
         saved.restart(id, Basis::Reached);
@@ -398,7 +429,7 @@ impl UpstreamSession {
     }
 
     /// Requests an early comparison of the nodes, which includes the starts of this partition.
-    fn request_comparison(&self, cx: &mut SourceCtx<'_>, topic: usize, partition: u32) {
+    pub(super) fn request_comparison(&self, cx: &mut SourceCtx<'_>, topic: usize, partition: u32) {
         let cluster = self.plan.from.key.clone();
         cx.request(Action::CompareStarts { cluster, topic: self.name(topic).clone(), partition });
     }

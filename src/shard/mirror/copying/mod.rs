@@ -12,6 +12,7 @@ pub(super) mod findings;
 pub(super) mod gap;
 pub(super) mod later_tie;
 pub(super) mod poll;
+pub(super) mod poll_size;
 pub(crate) mod probe;
 pub(super) mod read_ahead;
 pub(super) mod read_back;

@@ -8,23 +8,24 @@ use super::bad_record::BadRecordCause;
 use super::bottleneck::FeedWaitCause;
 use super::gap::{GapDetector, JumpFinding};
 use super::later_tie::{AnchorSize, AwaitedProof, LaterTie};
+use super::poll_size::{
+    count_toward_rate_limit, has_read_enough, rate_limited_message_count, target_poll_bytes,
+};
 use super::probe::{
     self, LogProbe, ProbeOutcome, handle_contradiction, message_below_start, offset_below_start,
     shown_message,
 };
 use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
-use super::throttle::PollByteDemand;
 use super::unreadable::UnreadableRecordCheck;
 use crate::config::budget::{FEED_SHARE, OVERSIZE_PERMIT_BYTES, USUAL_BATCH};
 use crate::fanout::dispatch::Writer;
 use crate::fanout::send_size;
 use crate::iggy_client::event::Failure;
-use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo, Verify};
 use crate::ingest::iggy::anchor::Tie;
 use crate::ingest::iggy::fingerprint::fingerprint;
-use crate::ingest::iggy::ledger::Passing;
+use crate::ingest::iggy::ledger::{LossCause, Passing};
 use crate::ingest::iggy::log_identity::KnownLog;
 use crate::ingest::iggy::log_identity::ShownLog;
 use crate::ingest::iggy::reader::{Outcome, PollRequest, Reader};
@@ -583,9 +584,7 @@ impl FeedPoller {
         if probe::judge(parts, ctx, &known, shown)? != ProbeOutcome::SameLog {
             return Continue(());
         }
-        if let Some((reason, detail)) =
-            parts.upstream.history().node().doubt_start(ctx, &known, start)
-        {
+        if let Some((reason, detail)) = parts.upstream.history().doubt_start(ctx, &known, start) {
             parts.set_status(ctx, reason, detail);
             parts.upstream.reader_mut().sleep_until(ctx.now.mono + SHORT_LOG_POLL_PAUSE);
             return Continue(());
@@ -777,6 +776,11 @@ fn show_reply_to_reader(
         // No anchor ties this reply to the log.
         parts.upstream.history_mut().count_reply(ctx.conns, &polled, ctx.now.mono);
     }
+    let cursor = parts.upstream.reader().cursor();
+    // A node that lacks the first messages of a new log answers as the old log would.
+    let may_lack_head = offset_below_start(&parts.upstream).is_some()
+        && parts.upstream.history().balance().ending.is_some_and(LossCause::is_purge)
+        && polled.first_record_offset_and_time().is_some_and(|(first, _)| first == cursor);
     let reader = parts.upstream.reader_mut();
     if answered != asked {
         Outcome::Wrong(format!(
@@ -785,6 +789,9 @@ fn show_reply_to_reader(
     } else if is_below_start {
         reader.unanswered();
         Outcome::OtherHistory(String::new())
+    } else if may_lack_head {
+        reader.unanswered();
+        Outcome::Jump { found: cursor }
     } else {
         reader.handle_reply(ctx.now.mono, polled, ctx.reply_verification.take())
     }
@@ -838,61 +845,4 @@ fn plan_poll(
         return Some(reader.ask(now, 0).unwrap_or(poll));
     }
     Some(poll)
-}
-
-/// The number of bytes to poll for. It grows with the delay to upstream. It is also at least a
-/// quarter of the size of a send, so that a few polls fill the next one.
-fn target_poll_bytes(parts: &MirrorFeedComponents) -> u64 {
-    let most = u64::from(parts.config.plan.max_batch_bytes);
-    let part = parts.rtt.send_size.bytes().min(most) / 4;
-    parts.rtt.poll_size.bytes().max(part).min(most)
-}
-
-/// Lowers the message `count` of a poll to what `max_bytes_per_second` allows, or returns `None` if
-/// the feed must wait. A feed with the oversize permit never waits here, because it would keep the
-/// permit from others.
-fn rate_limited_message_count(
-    upstream: &mut Upstream,
-    buffers: &FeedBuffers,
-    ctx: &mut Ctx<'_>,
-    poll: PollRequest,
-    count: u64,
-) -> Option<u64> {
-    if !upstream.is_throttled() || buffers.has_oversize_permit() {
-        return Some(count);
-    }
-    let reader = upstream.reader();
-    let message = upstream.reader().message_size();
-    let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
-    let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
-    let demand = PollByteDemand {
-        max_reply_bytes: most,
-        known_backlog_bytes: backlog.saturating_mul(message),
-        bytes_per_message: message,
-    };
-    let admitted = upstream.throttle.admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
-    admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.request_turn_at(Some(at))).ok()
-}
-
-/// Charges a reply of `bytes` to `max_bytes_per_second`. One that only confirms the end of the log
-/// is not counted, or an idle source could use up its rate limit.
-fn count_toward_rate_limit(upstream: &mut Upstream, ctx: &mut Ctx<'_>, bytes: u64, has_news: bool) {
-    if upstream.is_throttled() {
-        let counted = if has_news { bytes } else { 0 };
-        upstream.throttle.handle_reply(ctx.rate_limit_bucket, ctx.now.mono, counted);
-    }
-}
-
-/// Whether the feed has read enough for its next send, or has a poll in flight.
-pub(crate) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
-    // A reply that ends with a whole record may have as little as half of the requested size.
-    let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
-    let expected = parts.destination.writer().waiting() + target_poll_bytes(parts).min(size) / 2;
-    let most = match expected > size {
-        _ if parts.buffers.has_oversize_permit() => 1,
-        // Two replies are enough: one that is being sent, and one that is ready for the next send.
-        true => 2,
-        false => PARTS_MOST,
-    };
-    parts.upstream.reader().is_waiting() || parts.buffers.poll_reservation.replies() >= most
 }

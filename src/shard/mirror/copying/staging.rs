@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::poll::has_read_enough;
+use super::poll_size::has_read_enough;
 use super::send::{frame_overhead, send_limits, send_request};
 use crate::batch::FeedId;
 use crate::iggy_client::event::{ConnId, Failure, Ticket};

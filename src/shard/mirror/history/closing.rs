@@ -119,10 +119,32 @@ impl UpstreamHistory {
             if is_proven && !self.awaits_count_of_copies(checkpoint) {
                 _ = self.close_replaced(checkpoint, ctx);
             }
-            if let Some(row) = self.topic.row().filter(|_| balance.is_closed) {
-                self.ledger.observe_later_start(row.start(), ctx.now.mono);
+            if balance.is_closed {
+                self.count_expired(ctx);
             }
         }
+    }
+
+    fn count_expired(&mut self, ctx: &Ctx<'_>) {
+        let Some(row) = self.topic.row() else { return };
+        self.ledger.observe_unread_start(row.start(), &self.node.observer(ctx.conns), ctx.now.mono);
+    }
+
+    /// Counts what upstream loses while an error has stopped the feed. No resume will count the
+    /// copies whose acks were lost, so a backlog that may have some is a suspected loss.
+    pub(in crate::shard::mirror) fn count_while_stopped(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+    ) {
+        let verdict = self.ledger.verdict(&self.node.observer(ctx.conns), ctx.now.mono);
+        let has_ended = self.balance().has_other_log() || matches!(verdict, Verdict::Ended(_));
+        if has_ended && self.awaits_count_of_copies(checkpoint) {
+            let loss = self.ledger_at(checkpoint).close(LossCause::Replaced, 0, ctx.now.mono);
+            loss.into_iter().for_each(|loss| checkpoint.suspect_offsets(ctx, loss));
+        }
+        self.count_expired(ctx);
+        self.report_losses(checkpoint, ctx);
     }
 
     /// Closes a log in whose place upstream has another one, once no rename can explain that.
@@ -192,8 +214,8 @@ impl UpstreamHistory {
         let delay = if ctx.draining { Duration::ZERO } else { self.topic.rename_delay() };
         let is_due = |loss: &LogLoss| !loss.may_be_renamed() || now.since(loss.found_at) >= delay;
         for mut loss in self.ledger.take_losses(is_due) {
-            // A topic that returns may have been copied in an earlier epoch.
-            if checkpoint.state_entry().epoch > 0 {
+            // The topic may have been copied in an earlier epoch, or under a former name.
+            if checkpoint.state_entry().epoch > 0 || self.renamed_here == Some(loss.topic) {
                 loss.certain_end = loss.first;
             }
             if !(loss.may_be_renamed() && self.renames.topics.contains(&loss.topic)) {

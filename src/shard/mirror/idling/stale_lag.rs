@@ -14,7 +14,6 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Request, TopicInfo, Verify};
-use crate::ingest::iggy::ledger::LossCause;
 use crate::shard::event::Wake;
 use crate::shard::mirror::history::shown_log;
 use crate::shard::mirror::parts::{FeedConfig, MirrorFeedComponents, PartitionQuery};
@@ -162,27 +161,18 @@ impl StaleLagLookups {
             };
             let MirrorFeedComponents { upstream, checkpoint, .. } = &mut *feed.parts;
             let history = upstream.history_mut();
-            let before = history.balance();
-            let start_before = history.topic().row().map(|row| row.start());
             if !feed.is_copying {
                 history.handle_idle_lookup(checkpoint, cx.conns, info, now);
             } else if !cx.conns.may_lag(history.node().conn) || history.ledger().is_read_log(info) {
                 history.count_lookup(checkpoint, cx.conns, info, now);
             }
             let balance = history.balance();
-            let has_backlog = balance.end > checkpoint.position();
+            let has_backlog = balance.end > checkpoint.position() || balance.later_waiting > 0;
             cx.ready_feeds.extend((has_backlog || history.may_have_ended()).then_some(*id));
-            // A log that was too short for a while may be the same one, which its anchor shows.
-            let has_regrown = balance.ending == Some(LossCause::Shortened)
-                && !balance.is_closed
-                && checkpoint.state_entry().last.is_some()
-                && balance.later_end >= checkpoint.position().max(1);
-            // Another node may have the anchor that the previous one has lacked.
-            let has_start_fallen = history.topic().row().map(|row| row.start()) < start_before;
-            let is_unidentified = history.ledger_at(checkpoint).poll_identity();
-            let has_changed = (has_backlog || has_regrown)
-                && (balance != before || has_start_fallen || is_unidentified)
-                && history.ledger().is_read_log(info);
+            let row = history.topic().row().filter(|_| history.ledger().is_read_log(info));
+            let is_free = !feed.is_copying && !self.polls.contains_key(id);
+            let is_due = |row| is_free && history.ledger_at(checkpoint).poll_anchor(&row);
+            let has_changed = row.is_some_and(is_due);
             match anchor_poll(feed.parts).filter(|_| has_changed) {
                 _ if feed.is_copying => _ = self.with_large_head.remove(id),
                 _ if self.polls.contains_key(id) => {}
@@ -236,16 +226,19 @@ impl StaleLagLookups {
         let feed = cx.feeds.mirror_mut(id).map(|feed| feed.as_idle_feed_view());
         let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
-        let shown = shown_log(probe_offset(parts), parts.checkpoint.position(), polled, &records);
+        let from = if poll == IdlePoll::Anchor { probe_offset(parts) } else { 0 };
+        let shown = shown_log(from, parts.checkpoint.position(), polled, &records);
         let history = parts.upstream.history_mut();
         let before = history.balance().ending;
         let had_losses = history.ledger().has_losses();
         match poll {
             IdlePoll::Head => history.count_reply(cx.conns, polled, cx.now),
             IdlePoll::Anchor => {
-                history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now);
-                cx.out.extend(history.doubt_missing_anchor(&parts.checkpoint, cx.conns, shown));
+                history.handle_idle_poll(&parts.checkpoint, cx.conns, shown, cx.now)
             }
+        }
+        if !history.node().observer(cx.conns).confirms_head(parts.config.partition, shown) {
+            cx.out.push(history.node().comparison_request(parts.config.partition));
         }
         // Only a lookup shows which log has followed one that has ended.
         let has_ended =

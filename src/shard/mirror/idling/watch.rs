@@ -22,7 +22,7 @@ use crate::ingest::iggy::watcher::TopicChange;
 use crate::net::error::Place;
 use crate::shard::event::{Output, Wake};
 use crate::shard::message::ShardMessage;
-use crate::shard::mirror::copying::poll::has_read_enough;
+use crate::shard::mirror::copying::poll_size::has_read_enough;
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::pipeline::budget::Budget;
 use crate::shard::pipeline::conns::{Conns, Side};

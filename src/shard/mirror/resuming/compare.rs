@@ -7,7 +7,8 @@
 //! ```
 //!
 //! If the destination has a new hole, the messages before it are compared first, and then those
-//! after it.
+//! after it. If it has copies whose acks were never saved, the messages at the saved position are
+//! compared first, because a rewritten log may end with the same messages as the copied one.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -23,6 +24,7 @@ use crate::shard::mirror::parts::{
 };
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::statefile::witness::AppendTime;
 use crate::status::reason;
 
 /// The most messages that are compared.
@@ -74,6 +76,8 @@ pub(crate) struct LogTailComparison {
     map: OffsetMap,
     /// Whether to compare only the last message, because several did not fit one reply.
     compares_only_last_message: bool,
+    /// Whether the messages at the saved position are being compared, and not yet the last ones.
+    is_at_saved_position: bool,
     /// Offsets and fingerprints of the destination's last messages, ascending.
     destination_tail: Vec<(u64, Fingerprint)>,
     probe: Option<UpstreamProbe>,
@@ -115,11 +119,16 @@ impl LogTailComparison {
             offsets_after_hole: None,
             map: checkpoint.map().clone(),
             compares_only_last_message: is_last_only,
+            is_at_saved_position: false,
             destination_tail: Vec::new(),
             probe: None,
         };
         let expected_end = checkpoint.expected_destination_end().unwrap_or(0);
         let outcome = match tail.hole {
+            None if end >= expected_end + comparison.most_messages(checkpoint).max(2) => {
+                comparison.is_at_saved_position = true;
+                comparison.compare_before_offset(checkpoint, expected_end + 1)
+            }
             None => comparison.compare_before_offset(checkpoint, end),
             Some(Hole::Between { from, to }) if from < expected_end => {
                 let detail =
@@ -167,13 +176,17 @@ impl LogTailComparison {
             // offset shows whether it was lost or removed by retention.
             return ComparisonOutcome::poll(RequestPurpose::CompareSaved, PollFrom::First, 1);
         }
-        let fit = MAX_COMPARED_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD_BYTES);
-        let most =
-            if self.compares_only_last_message { 1 } else { fit.clamp(1, MAX_COMPARED_MESSAGES) };
-        let count = most.min(end - first);
+        let count = self.most_messages(checkpoint).min(end - first);
         let from = PollFrom::Offset(end - count);
         let count = u32::try_from(count).unwrap_or(1);
         ComparisonOutcome::poll(RequestPurpose::CompareDownstream, from, count)
+    }
+
+    /// How many messages one part of the comparison has at most.
+    fn most_messages(&self, checkpoint: &MirrorCheckpoint) -> u64 {
+        let fit = MAX_COMPARED_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD_BYTES);
+        let most = if self.is_at_saved_position { 2 } else { MAX_COMPARED_MESSAGES };
+        if self.compares_only_last_message { 1 } else { fit.clamp(1, most) }
     }
 
     /// Compares the messages after a hole that ends at destination offset `to`. They must be the
@@ -192,6 +205,11 @@ impl LogTailComparison {
     ) -> ComparisonOutcome {
         match (self.tail.hole, self.offsets_after_hole, &outcome) {
             (_, _, ComparisonOutcome::Poll(_)) => outcome,
+            _ if std::mem::take(&mut self.is_at_saved_position) => {
+                // This also sets the offsets that any other outcome refers to.
+                let last_part = self.compare_before_offset(checkpoint, self.tail.end);
+                if matches!(outcome, ComparisonOutcome::Equal(_)) { last_part } else { outcome }
+            }
             (Some(Hole::Between { to, .. }), None, ComparisonOutcome::Equal(_)) => {
                 self.continue_after_hole(checkpoint, to)
             }
@@ -277,6 +295,10 @@ impl LogTailComparison {
         self.destination_tail =
             messages.map(|message| (message.offset, fingerprint(&message))).collect();
         let last = self.destination_tail.last().map(|(offset, _)| *offset);
+        if last.is_none() && self.is_at_saved_position {
+            // Retention has removed these copies, so only the last ones can be compared.
+            return Continue(ComparisonOutcome::Equal(None));
+        }
         let reported = end_of_empty_reply(polled);
         if last.is_none() && (reported == end || self.has_foreign_tail && reported > end) {
             // Retention has removed all copies, so only the length of the upstream log can be
@@ -353,7 +375,15 @@ impl LogTailComparison {
             if let Some((probe, shown)) = find_rewrite(&known, end, polled, records) {
                 return self.judge(checkpoint, history, ctx, probe, shown);
             }
-            history.handle_read(checkpoint, ctx, log_end, None);
+            let last = records.iter().rfind(|record| record.first_offset() < end);
+            let appended = last.map(|record| AppendTime {
+                offset: record.next_offset().min(end) - 1,
+                micros: record.appended_at().0,
+            });
+            // Equal messages end no doubt about a log that is too short for the later copies.
+            if !self.is_at_saved_position || self.map.upstream(self.tail.end) <= Some(log_end) {
+                history.handle_read(checkpoint, ctx, log_end, appended);
+            }
             self.found_equal_messages = true;
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));
@@ -387,9 +417,7 @@ impl LogTailComparison {
         // Another node may still have the messages that this one lacks.
         let known = history.known_log(checkpoint);
         let start = first.filter(|first| asked.is_some_and(|asked| *first > asked));
-        if let Some((reason, detail)) =
-            start.and_then(|it| history.node().doubt_start(ctx, &known, it))
-        {
+        if let Some((reason, detail)) = start.and_then(|it| history.doubt_start(ctx, &known, it)) {
             return report_and_recheck(reason, detail);
         }
         Continue(self.compare_with_saved(checkpoint, &history.node().topic))

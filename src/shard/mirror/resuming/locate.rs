@@ -172,7 +172,7 @@ impl StartOffsetSearch {
         };
         if found > wanted {
             let known = self.known_log(history);
-            if let Some((reason, detail)) = history.node().doubt_start(ctx, &known, found) {
+            if let Some((reason, detail)) = history.doubt_start(ctx, &known, found) {
                 return report_and_recheck(reason, detail);
             }
             self.log_start = found;

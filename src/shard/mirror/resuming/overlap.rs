@@ -179,6 +179,7 @@ impl OverlapCheck {
                 }
             }
             _ => {
+                copy.history.count_reply(ctx.conns, polled, now);
                 let Some(first) = page.first() else { return self.handle_empty_log(copy, now) };
                 copy.history.handle_overlap_check(true);
                 let mut offsets = self.same_offsets(copy, first);

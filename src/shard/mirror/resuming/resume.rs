@@ -812,6 +812,14 @@ impl Resume {
         self.step = ResumeStep::Comparing(comparison);
         let end = tail.end;
         let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(0);
+        // Only an equal message can refute the one that has shown another log.
+        let has_ended = !has_match && copy.history.balance().has_other_log();
+        let outcome = match outcome {
+            ComparisonOutcome::Equal(_) if has_ended => {
+                ComparisonOutcome::LogEnded("upstream has shown another log".into())
+            }
+            outcome => outcome,
+        };
         let stands = |stop: &UnresolvedStop| match outcome {
             ComparisonOutcome::Equal(last) => !stop.is_resolved_by(
                 has_match,

@@ -54,6 +54,8 @@ impl World {
             ShardMessage::Proven(source, proofs) => {
                 self.tell(Input::Idle(source, IdleEvent::Proven(proofs)));
             }
+            // The simulator covers the restart of a feed that has no position.
+            ShardMessage::SaveLedger { .. } => {}
             other => self.to_control.push(other),
         }
         if self.grant_large_slot && self.large_held.is_none() && !self.large_wanted.is_empty() {

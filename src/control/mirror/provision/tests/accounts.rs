@@ -1,11 +1,9 @@
 //! Logs that end before their copy has begun, renames, and the copies of what upstream has deleted.
 
 use super::*;
-use crate::admin::fixture::feed;
 use crate::config::{Config, SystemSecrets};
 use crate::iggy_client::admin::testing::{QueuedAdmin, run_by_round_trips};
 use crate::iggy_wire::PartitionInfo;
-use crate::status::report::{CopyVerdict, FeedReport};
 use crate::status::template::ConditionAdvice;
 
 const FOLLOW: &str = "on_history_changed = \"follow\"\n";
@@ -143,28 +141,6 @@ fn every_ending_of_an_uncopied_log_is_reported_once_during_an_outage_or_a_pause(
             mirror.show(None);
             assert_eq!(mirror.losses, expected, "{keys}");
         }
-    }
-}
-
-#[test]
-fn a_purge_is_reported_although_the_feed_begins_in_the_new_log() {
-    let reported = |upstream_end, position| FeedReport {
-        knows_end: true,
-        upstream_end,
-        position,
-        counters: Counters { messages: position, ..Counters::default() },
-        ..feed("m", 0, condition(reason::PAUSED, String::new(), Now::default()))
-    };
-    // Only the feed has seen the last five messages of the old log.
-    for (end_after, expected) in [(25, None), (22, Some(25)), (3, Some(25))] {
-        let mut mirror = Mirror::start(FOLLOW, &[], &ControlState::default());
-        mirror.run();
-        let now = mirror.now;
-        let not_begun = FeedReport { copy_verdict: Some(CopyVerdict::NotBegun), ..reported(25, 0) };
-        mirror.machine.handle_feed(now, 0, &not_begun);
-        mirror.machine.handle_feed(now, 0, &reported(end_after, 2));
-        mirror.show(Some(("t", topic(10, &[end_after, 10]))));
-        assert_eq!(mirror.losses, Vec::from_iter(expected), "{end_after}");
     }
 }
 
