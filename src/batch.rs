@@ -65,8 +65,7 @@ pub(crate) fn is_numeric_name(name: &str) -> bool {
     name.parse::<u32>().is_ok()
 }
 
-/// `{}` gives `stream/topic` as commands take it. `{:#}` is for people, and quotes a name that
-/// begins or ends with white space.
+/// `{}` gives `stream/topic` as commands take it. `{:#}` is for people: see [`shown_topic`].
 impl fmt::Display for TopicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match f.alternate() {
@@ -76,13 +75,33 @@ impl fmt::Display for TopicName {
     }
 }
 
-/// `stream/topic`, in which a name that begins or ends with white space is quoted.
+/// `stream/topic` for people. A name that begins or ends with white space is quoted, and a line
+/// break or an invisible character is escaped.
 pub(crate) fn shown_topic(stream: &str, topic: &str) -> String {
     let shown = |name: &str| match name.trim().len() < name.len() {
-        true => format!("\"{name}\""),
-        false => name.to_owned(),
+        true => format!("\"{}\"", escape_unprintable(name)),
+        false => escape_unprintable(name),
     };
     format!("{}/{}", shown(stream), shown(topic))
+}
+
+/// Whether a character commands a terminal, breaks the line, reorders the text or is invisible.
+pub(crate) fn is_unprintable(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
+        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+}
+
+/// `text` with those characters written as in a Rust literal.
+pub(crate) fn escape_unprintable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_unprintable(c) {
+            true => shown.extend(c.escape_default()),
+            false => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// The way in which a mirror copies. Its JSON is a stored format.

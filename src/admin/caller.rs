@@ -31,6 +31,7 @@ const PUBLIC_FIELDS: &[&str] = &[
     "first",
     "from",
     "guarantee",
+    "health",
     "invalid",
     "key",
     "kind",

@@ -1,14 +1,16 @@
 //! `/connectors`: the sources, in the response format of Iggy's connector runtime.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::overview::{Overview, SourceOverview};
+use super::overview::{Overview, RoutedView, SourceOverview};
 use super::report::{ConditionReport, SourceStatusReport, TopicNameReport, source_report};
 use crate::batch::TopicName;
 use crate::status::delivery::DestinationReport;
-use crate::time::Now;
+use crate::status::{Condition, Status, reason};
+use crate::time::{Now, UnixMicros};
 
 /// One row of `/connectors`.
 #[derive(Clone, Debug, Serialize)]
@@ -44,6 +46,28 @@ pub(super) struct MirrorDestination {
     bytes: u64,
     errors: u64,
     last_error: String,
+    last_error_at: Option<String>,
+    /// That of the worst status among its feeds.
+    #[serde(skip)]
+    severity: usize,
+}
+
+/// How a destination of a routed source fares, from the worst to the best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Health {
+    /// The source cannot go on until this destination acks.
+    Blocking,
+    Failing,
+    Refused,
+    /// It has messages to send, and the source does not run.
+    Waiting,
+    /// Nothing has failed, but the source cannot use its cluster.
+    Unknown,
+    Preparing,
+    Ready,
+    Idle,
+    Deleted,
 }
 
 /// A destination that a routed source has sent to or refused.
@@ -51,6 +75,7 @@ pub(super) struct MirrorDestination {
 pub(super) struct RoutedDestination {
     #[serde(flatten)]
     topic: TopicNameReport,
+    health: Health,
     state: &'static str,
     breaker: &'static str,
     partitions: Option<u32>,
@@ -64,6 +89,7 @@ pub(super) struct RoutedDestination {
     waiting_groups: u64,
     waiting_bytes: u64,
     last_error: String,
+    last_error_at: Option<String>,
     not_durable: Option<String>,
 }
 
@@ -77,7 +103,7 @@ pub(super) fn connector(view: &Overview, key: &str, now: Now) -> Option<SourceSt
     find(view, key).map(|source| source_report(source, now))
 }
 
-/// The destinations of a source; `None` if there is no such source.
+/// The destinations of a source, worst first; `None` if there is no such source.
 pub(super) fn destinations(view: &Overview, key: &str) -> Option<Vec<ConnectorDestination>> {
     find(view, key).map(destination_rows)
 }
@@ -103,17 +129,52 @@ fn connector_row(source: &SourceOverview) -> ConnectorReport {
 }
 
 fn destination_rows(source: &SourceOverview) -> Vec<ConnectorDestination> {
-    let routed = source.routed.iter().flat_map(|feed| &feed.report.destinations);
-    let routed = routed.map(|shown| ConnectorDestination::Routed(shown.into()));
+    let routed = source.routed.iter().flat_map(|feed| routed_rows(source, feed));
+    let routed = routed.map(ConnectorDestination::Routed);
     let mirrored = mirror_rows(source).into_iter().map(ConnectorDestination::Mirror);
     mirrored.chain(routed).collect()
 }
 
-impl From<&DestinationReport> for RoutedDestination {
-    fn from(shown: &DestinationReport) -> RoutedDestination {
+fn routed_rows(source: &SourceOverview, feed: &RoutedView) -> Vec<RoutedDestination> {
+    let of_upstream = [reason::UPSTREAM_UNREACHABLE.code, reason::UPSTREAM_NO_MAJORITY.code];
+    let is_outage =
+        |it: &Condition| reason::is_outage(it.reason) && !of_upstream.contains(&it.reason);
+    let has_outage = source.conditions().any(is_outage);
+    let status = source.condition.status;
+    let has_fault = matches!(status, Status::Degraded | Status::Error);
+    let blocker = feed.report.held_by.as_ref().filter(|_| has_fault);
+    let health = |it: &DestinationReport| {
+        let unheld = match it.state {
+            "ready" => Some(Health::Ready),
+            "preparing" => Some(Health::Preparing),
+            "idle" => Some(Health::Idle),
+            "deleted" => Some(Health::Deleted),
+            _ => None,
+        };
+        // A destination can block its source without failing.
+        match unheld {
+            _ if blocker == Some(&it.topic) => Health::Blocking,
+            None if it.held_groups > 0 => Health::Blocking,
+            _ if it.failures > 0 || it.breaker != "closed" => Health::Failing,
+            None => Health::Refused,
+            Some(Health::Ready) if it.held_groups > 0 && status != Status::Running => {
+                Health::Waiting
+            }
+            Some(Health::Ready) if has_outage => Health::Unknown,
+            Some(health) => health,
+        }
+    };
+    let mut rows = Vec::from_iter(feed.report.destinations.iter().zip(&feed.destination_errors_at));
+    rows.sort_by_cached_key(|(it, _)| (health(it), it.last_error.is_none(), &it.topic));
+    rows.into_iter().map(|(it, at)| RoutedDestination::new(it, health(it), *at)).collect()
+}
+
+impl RoutedDestination {
+    fn new(shown: &DestinationReport, health: Health, error_at: Option<UnixMicros>) -> Self {
         let counters = shown.counters;
         RoutedDestination {
             topic: (&shown.topic).into(),
+            health,
             state: shown.state,
             breaker: shown.breaker,
             partitions: shown.partitions,
@@ -127,6 +188,7 @@ impl From<&DestinationReport> for RoutedDestination {
             waiting_groups: shown.held_groups,
             waiting_bytes: shown.held_bytes,
             last_error: shown.last_error.as_deref().unwrap_or_default().to_owned(),
+            last_error_at: error_at.map(|at| at.to_string()),
             not_durable: shown.not_durable.clone(),
         }
     }
@@ -145,11 +207,16 @@ fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
         row.messages += shown.counters.messages;
         row.bytes += shown.counters.bytes;
         row.errors += shown.counters.errors;
-        if !shown.last_error.is_empty() {
+        row.severity = row.severity.max(Status::severity_of(shown.condition.status.as_str()));
+        let error_at = feed.last_error_at.map(|at| at.to_string());
+        if error_at > row.last_error_at {
             row.last_error = shown.last_error.to_string();
+            row.last_error_at = error_at;
         }
     }
-    rows.into_values().collect()
+    let mut rows = Vec::from_iter(rows.into_values());
+    rows.sort_by_key(|row| (Reverse(row.severity), row.last_error.is_empty()));
+    rows
 }
 
 #[cfg(test)]
@@ -157,7 +224,6 @@ mod tests {
     use super::super::fixture::{at, capture, condition, info, info_of, running, shard};
     use super::*;
     use crate::admin::derive::Aggregator;
-    use crate::status::Status;
 
     #[test]
     fn a_source_is_listed_with_the_topics_it_writes_to() {
@@ -196,12 +262,14 @@ mod tests {
                 "breaker": "open", "partitions": 4, "messages": 300, "bytes": 3_000, "sends": 30,
                 "errors": 5, "failures": 5, "trips": 1, "lost_tails": 0, "waiting_groups": 2,
                 "waiting_bytes": 2_048, "last_error": "timed out", "not_durable": null,
+                "health": "blocking", "last_error_at": at(1).wall.to_string(),
             },
             {
                 "stream": "commerce", "topic": "audit", "state": "ready", "breaker": "closed",
                 "partitions": null, "messages": 200, "bytes": 2_000, "sends": 20, "errors": 0,
                 "failures": 0, "trips": 0, "lost_tails": 1, "waiting_groups": 0,
                 "waiting_bytes": 0, "last_error": "", "not_durable": "messages stay in memory",
+                "health": "ready", "last_error_at": null,
             },
         ]);
         assert_eq!(rows, expected);

@@ -20,6 +20,9 @@ pub(super) struct DeadLetterReport {
     error: Option<String>,
     member: Option<String>,
     remedies: Vec<String>,
+    /// Whether there have been letters, and all are replayed or discarded.
+    #[serde(skip)]
+    pub are_settled: bool,
 }
 
 impl DeadLetterReport {
@@ -45,6 +48,7 @@ impl DeadLetterReport {
             exact: count.is_exact,
             error: count.error.as_deref().map(excerpt),
             member,
+            are_settled: count.settled > 0 && count.waiting == 0,
             remedies: advice.remedies.iter().map(|remedy| format!("{place}{remedy}")).collect(),
         })
     }

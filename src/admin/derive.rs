@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use super::bottleneck::FullLink;
 use super::group::Share;
-use super::ledger::{FeedKey, Peak, RateWindow, StatusHistory, StreamMemory, Totals, Waiting};
+use super::ledger::{
+    ErrorTime, FeedKey, Outages, Peak, RateWindow, StatusHistory, StreamMemory, Totals, Waiting,
+};
 use super::overview::{
     ConfiguredSource, DaemonFacts, FeedView, Overview, RoutedView, ShardView, SourceOverview,
 };
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
-use crate::batch::SourceKey;
+use crate::batch::{SourceKey, TopicName};
+use crate::status::delivery::DestinationReport;
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -67,6 +70,7 @@ struct ShardMemory {
 struct SourceMemory {
     totals: Totals,
     history: StatusHistory,
+    outages: Outages,
 }
 
 #[derive(Debug, Default)]
@@ -76,6 +80,9 @@ struct RoutedMemory {
     stream: StreamMemory,
     waiting: Waiting,
     blocked: BlockedSince,
+    last_error: ErrorTime,
+    /// Only the destinations that have had an error.
+    destination_errors: HashMap<TopicName, ErrorTime>,
 }
 
 #[derive(Debug)]
@@ -86,6 +93,7 @@ struct FeedMemory {
     high: Totals,
     rates: RateWindow,
     history: StatusHistory,
+    last_error: ErrorTime,
 }
 
 impl Aggregator {
@@ -247,7 +255,8 @@ impl Aggregator {
         feed.history.note(&report.condition);
         let counters = report.counters;
         let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
-        FeedView { shard, rates, history: feed.history.to_vec(), report }
+        let last_error_at = feed.last_error.note(now, counters.errors, &report.last_error);
+        FeedView { shard, rates, last_error_at, history: feed.history.to_vec(), report }
     }
 
     fn derive_routed(&mut self, now: Now, shard: u16, mut report: RoutedReport) -> RoutedView {
@@ -260,7 +269,18 @@ impl Aggregator {
         feed.blocked.apply(now, &mut report);
         let counters = report.counters;
         let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
-        RoutedView { shard, rates, waiting_since: feed.waiting.note(now, &report), report }
+        let waiting_since = feed.waiting.note(now, &report);
+        let last_error_at = feed.last_error.note(now, counters.errors, &report.last_error);
+        let mut earlier = std::mem::take(&mut feed.destination_errors);
+        let date_error = |destination: &DestinationReport| {
+            let text = destination.last_error.as_ref()?;
+            let mut time = earlier.remove(&destination.topic).unwrap_or_default();
+            let at = time.note(now, destination.counters.errors, text);
+            feed.destination_errors.insert(destination.topic.clone(), time);
+            at
+        };
+        let destination_errors_at = report.destinations.iter().map(date_error).collect();
+        RoutedView { shard, rates, waiting_since, last_error_at, destination_errors_at, report }
     }
 
     fn derive_source(&mut self, now: Now, view: &mut SourceOverview) {
@@ -269,6 +289,7 @@ impl Aggregator {
             a.upstream.cmp(&b.upstream).then(a.partition.cmp(&b.partition))
         });
         let memory = self.sources.entry(view.info.key.clone()).or_insert_with(SourceMemory::new);
+        memory.outages.date(view.conditions_mut().collect());
         if let Some((condition, subject)) = worst(view) {
             view.condition = condition;
             view.subject = subject;
@@ -286,14 +307,16 @@ impl Aggregator {
 
 impl SourceMemory {
     fn new() -> SourceMemory {
-        SourceMemory { totals: Totals::default(), history: StatusHistory::new(SOURCE_HISTORY) }
+        let history = StatusHistory::new(SOURCE_HISTORY);
+        SourceMemory { totals: Totals::default(), history, outages: Outages::default() }
     }
 
     /// The start of a source's condition. It does not change while different feeds pass through the
-    /// same condition, and it never moves back.
+    /// same condition, and only that of an outage moves back.
     fn since(&self, now: Now, condition: &Condition) -> u64 {
         match self.history.last() {
             None => condition.since,
+            Some(_) if reason::is_outage(condition.reason) => condition.since,
             Some(last) if last.status == condition.status && last.reason == condition.reason => {
                 last.since
             }
@@ -311,6 +334,7 @@ impl FeedMemory {
             high: Totals::default(),
             rates: RateWindow::default(),
             history: StatusHistory::new(FEED_HISTORY),
+            last_error: ErrorTime::default(),
         }
     }
 }
@@ -441,7 +465,11 @@ fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
     let rank = |condition: &Condition| {
         let running = condition.status == Status::Running;
         let age = if running { condition.since } else { u64::MAX - condition.since };
-        (severity(condition.status), running && !condition.reason.is_empty(), age)
+        (
+            Status::severity_of(condition.status.as_str()),
+            running && !condition.reason.is_empty(),
+            age,
+        )
     };
     let (place, condition) = source.conditions().enumerate().max_by_key(|(_, it)| rank(it))?;
     let subject = match place.checked_sub(source.findings.len()) {
@@ -450,17 +478,6 @@ fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
         Some(place) => source.feeds.get(place).map(|feed| feed.report.subject()),
     };
     Some((condition.clone(), subject.unwrap_or_default()))
-}
-
-fn severity(status: Status) -> u8 {
-    match status {
-        Status::Running => 0,
-        Status::Stopped => 1,
-        Status::Stopping => 2,
-        Status::Starting => 3,
-        Status::Degraded => 4,
-        Status::Error => 5,
-    }
 }
 
 #[cfg(test)]
@@ -591,6 +608,22 @@ mod tests {
         }
         let degraded = (Status::Degraded, 5);
         assert_eq!(since, [degraded, degraded, degraded, (Status::Running, 19)]);
+    }
+
+    #[test]
+    fn an_outage_keeps_its_age_while_the_feeds_try_to_connect() {
+        let mut aggregator = Aggregator::new(info(1, &["orders"]));
+        let down = (Status::Degraded, reason::UPSTREAM_UNREACHABLE.code);
+        let connecting = (Status::Starting, reason::CONNECTING.code);
+        let steps = [down, connecting, down, (Status::Running, ""), down];
+        let shown = (1..).zip(steps).map(|(second, (status, reason))| {
+            let feeds = vec![feed("orders", 0, condition(status, reason, second))];
+            let view = aggregator.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
+            let source = source_of(&view);
+            assert_eq!(source.condition.since, source.feeds[0].report.condition.since);
+            (source.condition.since - view.info.started_at) / 1_000_000
+        });
+        assert_eq!(Vec::from_iter(shown), [1, 2, 1, 4, 5]);
     }
 
     #[test]

@@ -4,14 +4,15 @@
 //! Each figure keeps only the samples it needs, up to a named bound. The code is pure: the caller
 //! passes the time.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::status::report::{FeedReport, RoutedReport};
 use crate::status::slot::StreamCounters;
-use crate::status::{Condition, Status};
-use crate::time::{Millis, Now};
+use crate::status::{Condition, Status, reason};
+use crate::time::{Millis, Now, UnixMicros};
 
 /// Rates are taken over this much time.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
@@ -161,6 +162,44 @@ impl Waiting {
             self.since = now;
         }
         waits.then_some(self.since)
+    }
+}
+
+/// When the latest error of a feed or a destination appeared.
+#[derive(Debug, Default)]
+pub(super) struct ErrorTime {
+    seen: (u64, Arc<str>),
+    at: UnixMicros,
+}
+
+impl ErrorTime {
+    /// Takes the number of errors and the latest one's text, which is empty if there was none.
+    pub(super) fn note(&mut self, now: Now, errors: u64, text: &Arc<str>) -> Option<UnixMicros> {
+        if (errors, text) != (self.seen.0, &self.seen.1) {
+            *self = ErrorTime { seen: (errors, text.clone()), at: now.wall };
+        }
+        (!text.is_empty()).then_some(self.at)
+    }
+}
+
+/// When each present outage of a source began, by its reason.
+#[derive(Debug, Default)]
+pub(super) struct Outages(BTreeMap<&'static str, u64>);
+
+impl Outages {
+    /// Dates the source's `conditions` of an outage from its beginning. A feed passes through other
+    /// conditions whenever it tries again, so an outage lasts while any feed is trying.
+    pub(super) fn date(&mut self, conditions: Vec<&mut Condition>) {
+        let attempts = [reason::CONNECTING, reason::SETTLING, reason::RESUMING, reason::STALLED];
+        let has = |code: &str| conditions.iter().any(|it| it.reason == code);
+        self.0.retain(|code, _| has(code) || attempts.iter().any(|it| has(it.code)));
+        for condition in conditions.iter().filter(|it| reason::is_outage(it.reason)) {
+            let since = self.0.entry(condition.reason).or_insert(condition.since);
+            *since = condition.since.min(*since);
+        }
+        for condition in conditions {
+            condition.since = self.0.get(condition.reason).copied().unwrap_or(condition.since);
+        }
     }
 }
 

@@ -28,7 +28,7 @@ const SOURCE_FIELDS: [&str; 10] = [
     "readiness",
     "bottleneck",
 ];
-const FEED_FIELDS: [&str; 11] = [
+const FEED_FIELDS: [&str; 12] = [
     "upstream",
     "partition",
     "upstream_end",
@@ -40,6 +40,7 @@ const FEED_FIELDS: [&str; 11] = [
     "retention_headroom_seconds",
     "messages_per_second",
     "last_error",
+    "last_error_at",
 ];
 
 /// The report, and whether every shard turns. `None` until the view shows the group.

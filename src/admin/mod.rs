@@ -32,6 +32,7 @@ mod metrics;
 mod nodes;
 mod offsets;
 pub(crate) mod overview;
+pub(crate) mod problems;
 mod process;
 mod reloads;
 pub(crate) mod report;

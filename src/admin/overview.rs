@@ -307,6 +307,12 @@ impl SourceOverview {
         findings.chain(feeds).chain(self.routed.iter().map(|feed| &feed.report.condition))
     }
 
+    pub fn conditions_mut(&mut self) -> impl Iterator<Item = &mut Condition> {
+        let findings = self.findings.iter_mut().map(|finding| &mut finding.condition);
+        let feeds = self.feeds.iter_mut().map(|feed| &mut feed.report.condition);
+        findings.chain(feeds).chain(self.routed.iter_mut().map(|feed| &mut feed.report.condition))
+    }
+
     /// The totals in `/status`. Those of a shared source are of the units that are here now.
     pub fn reported_totals(&self) -> Totals {
         if self.share.is_none() {
@@ -371,6 +377,8 @@ pub struct FeedView {
     pub report: FeedReport,
     /// Rates over the last ten seconds.
     pub rates: Rates,
+    /// When its last error appeared.
+    pub last_error_at: Option<UnixMicros>,
     /// Latest changes, oldest first.
     pub history: Vec<Change>,
 }
@@ -391,6 +399,9 @@ pub(crate) struct RoutedView {
     pub rates: Rates,
     /// Since when batches have been pending without the position moving.
     pub waiting_since: Option<Now>,
+    /// When the last error appeared, and that of each of the report's destinations in their order.
+    pub last_error_at: Option<UnixMicros>,
+    pub destination_errors_at: Vec<Option<UnixMicros>>,
 }
 
 pub(super) fn wall_clock() -> UnixMicros {

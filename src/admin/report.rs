@@ -5,11 +5,13 @@
 //! `docs/status.schema.json` describes them, and a test compares the two. Timestamps are RFC 3339
 //! in UTC, positions are the next offset, and sizes are bytes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::bottleneck::BottleneckReport;
 use super::dead_letters::DeadLetterReport;
@@ -20,9 +22,10 @@ use super::losses::UnacknowledgedLossReport;
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
 use super::overview::{DiskWait, FeedView, Overview, ShardView, SourceOverview};
+use super::problems::{Conditions, Problem};
 use super::routed_report::{RoutedStatusReport, SlotStatusReport};
 use super::traffic::ClusterTrafficReport;
-use crate::batch::{Gap, Repeat, TopicName};
+use crate::batch::{Gap, Repeat, TopicName, shown_topic};
 use crate::config::LagUnit;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::failover::LossReport;
@@ -106,17 +109,18 @@ struct ShardJson {
     state_save_failures: u64,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct ConditionReport {
-    status: &'static str,
-    reason: &'static str,
-    since: String,
-    detail: String,
+    pub status: Cow<'static, str>,
+    pub reason: Cow<'static, str>,
+    pub since: String,
+    pub detail: String,
     /// The detail for people, or empty if it is the same.
     seen: String,
     advice: String,
     cause: String,
-    remedies: Vec<String>,
+    pub remedies: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -126,7 +130,7 @@ struct ChangeReport {
     since: String,
 }
 
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TopicNameReport {
     stream: String,
     topic: String,
@@ -149,6 +153,7 @@ pub(super) struct SourceStatusReport {
     units: Option<Share>,
     totals: TotalsReport,
     feeds_by_status: BTreeMap<&'static str, usize>,
+    problems: Vec<Problem>,
     findings: Vec<FindingReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     losses: Option<Vec<UnacknowledgedLossReport>>,
@@ -219,6 +224,7 @@ struct FeedStatusReport {
     bytes_per_second: f64,
     errors: u64,
     last_error: String,
+    last_error_at: Option<String>,
     gaps: u64,
     gap_messages: u64,
     recent_gaps: Vec<GapStatusReport>,
@@ -254,10 +260,11 @@ struct StuckReport {
 
 /// The whole state of the daemon.
 pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
-    let with_group = |it| SourceStatusReport {
-        group: group_view(view, it, now),
-        dead_letters: DeadLetterReport::of(view, it),
-        ..source_report(it, now)
+    let with_group = |source| {
+        let mut report = source_report(source, now);
+        report.add_group(view, group_view(view, source, now));
+        report.add_dead_letters(DeadLetterReport::of(view, source));
+        report
     };
     StatusReport {
         daemon: DaemonReport {
@@ -342,10 +349,47 @@ fn shard_report(view: &Overview, shard: &ShardView, now: Now) -> ShardJson {
 }
 
 pub(super) fn source_report(source: &SourceOverview, now: Now) -> SourceStatusReport {
-    source_report_with(source, now, 0..source.feeds.len())
+    let report = source_report_with(source, now, 0..source.feeds.len());
+    SourceStatusReport { problems: report.conditions().problems(), ..report }
 }
 
-/// Lists only the feeds at these indexes.
+impl SourceStatusReport {
+    fn conditions(&self) -> Conditions {
+        let of_finding = |it: &FindingReport| {
+            let subject = it.topic.as_ref().map(ToString::to_string);
+            Problem::new(&it.condition, subject.unwrap_or_default())
+        };
+        let of_feed = |it: &FeedStatusReport| {
+            Problem::new(&it.condition, it.upstream.with_partition(it.partition))
+        };
+        let routed = self.capture.as_ref().map(|it| &it.routed).or(self.routed.as_ref());
+        Conditions {
+            worst: Problem::new(&self.condition, self.subject.clone()),
+            findings: self.findings.iter().map(of_finding).collect(),
+            feeds: self.feeds.iter().filter(|it| !it.condition.is_quiet()).map(of_feed).collect(),
+            routed: routed.map(|it| Problem::new(&it.condition, String::new())),
+        }
+    }
+
+    /// Adds the source as the `whole` group runs it, with the problems of all members.
+    fn add_group(&mut self, view: &Overview, whole: Option<serde_json::Value>) {
+        let Some((group, mut whole)) = view.group.as_ref().zip(whole) else { return };
+        let problems = self.conditions().joined_with(&whole, &group.member).problems();
+        whole["problems"] = serde_json::json!(problems);
+        self.group = Some(whole);
+    }
+
+    /// Adds the count of the dead letters. Once all are settled, no outcome advises a replay.
+    fn add_dead_letters(&mut self, letters: Option<DeadLetterReport>) {
+        let routed = self.capture.as_mut().map(|it| &mut it.routed).or(self.routed.as_mut());
+        if let Some(routed) = routed.filter(|_| letters.as_ref().is_some_and(|it| it.are_settled)) {
+            routed.drop_advice_on_dead_letters();
+        }
+        self.dead_letters = letters;
+    }
+}
+
+/// Lists only the feeds at these indexes, and no problems.
 pub(super) fn source_report_with(
     source: &SourceOverview,
     now: Now,
@@ -382,6 +426,7 @@ pub(super) fn source_report_with(
         group: None,
         dead_letters: None,
         feeds_by_status,
+        problems: Vec::new(),
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
         feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), source, is_out_of_sight)).collect(),
@@ -453,6 +498,7 @@ fn feed_report(
         bytes_per_second: tenths(feed.rates.bytes_per_second),
         errors: shown.counters.errors,
         last_error: shown.last_error.to_string(),
+        last_error_at: feed.last_error_at.map(|at| at.to_string()),
         gaps: shown.counters.gaps,
         gap_messages: shown.counters.gap_messages,
         recent_gaps: shown.gaps.iter().skip(older).map(GapStatusReport::from).collect(),
@@ -484,8 +530,8 @@ impl ConditionReport {
         };
         let seen = advice.seen(&condition.detail);
         ConditionReport {
-            status: condition.status.as_str(),
-            reason: condition.reason,
+            status: condition.status.as_str().into(),
+            reason: condition.reason.into(),
             since: rfc3339(condition.since),
             seen: if seen == detail { String::new() } else { seen },
             detail,
@@ -493,6 +539,12 @@ impl ConditionReport {
             cause: advice.cause,
             remedies: advice.remedies,
         }
+    }
+
+    /// Whether all is well, and there is nothing to say.
+    pub(super) fn is_quiet(&self) -> bool {
+        let is_running = self.status == Status::Running.as_str() || self.status.is_empty();
+        is_running && self.reason.is_empty() && self.detail.is_empty()
     }
 }
 
@@ -507,6 +559,18 @@ fn finding_report(finding: &SourceFinding, advisor: &Advisor) -> FindingReport {
     let topic = finding.topic.as_ref().map(TopicNameReport::from);
     let advice = advisor.advise(&finding.condition.advice, &finding.names());
     FindingReport { topic, condition: ConditionReport::new(&finding.condition, advice) }
+}
+
+impl TopicNameReport {
+    pub(super) fn with_partition(&self, partition: impl fmt::Display) -> String {
+        format!("{self} partition {partition}")
+    }
+}
+
+impl fmt::Display for TopicNameReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&shown_topic(&self.stream, &self.topic))
+    }
 }
 
 impl From<&TopicName> for TopicNameReport {
@@ -716,12 +780,12 @@ mod tests {
         let view = aggregator.derive(at(2), good(2), outage);
         let report = readiness(&view, at(2));
         assert!(!report.ready);
-        assert_eq!(report.reasons.first().map(|r| r.condition.reason), Some("unreachable"));
+        assert_eq!(report.reasons.first().map(|r| &*r.condition.reason), Some("unreachable"));
 
         let view = aggregator.derive(at(3), good(3), vec![]);
         assert!(readiness(&view, at(8)).ready);
         let report = readiness(&view, at(9));
-        assert_eq!(report.reasons.first().map(|r| r.condition.reason), Some("shard_stuck"));
+        assert_eq!(report.reasons.first().map(|r| &*r.condition.reason), Some("shard_stuck"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::statefile::LsnGap;
 use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::delivery::Reason as Rejection;
 use crate::status::files::FileStatus;
-use crate::status::outcomes::{MessageOutcome, OutcomeCount};
+use crate::status::outcomes::{MessageOutcome, OutcomeCount, excerpt};
 use crate::status::report::RoutedReport;
 use crate::status::slot::SlotStatus;
 
@@ -22,7 +22,7 @@ use crate::status::slot::SlotStatus;
 pub(super) struct RoutedStatusReport {
     shard: u16,
     #[serde(flatten)]
-    condition: ConditionReport,
+    pub condition: ConditionReport,
     position: String,
     durable_position: String,
     pending: PendingReport,
@@ -33,6 +33,7 @@ pub(super) struct RoutedStatusReport {
     errors: u64,
     failures: u32,
     last_error: String,
+    last_error_at: Option<String>,
     resets: u64,
     epoch: u64,
     routing: RoutingReport,
@@ -46,7 +47,7 @@ pub(super) struct SlotStatusReport {
     slot: String,
     database: String,
     #[serde(flatten)]
-    routed: RoutedStatusReport,
+    pub routed: RoutedStatusReport,
     received: String,
     confirmed: Option<String>,
     upstream_end: String,
@@ -117,6 +118,8 @@ struct RoutingReport {
     not_durable: Vec<TopicNameReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rules: Vec<RuleReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counting_since: Option<String>,
 }
 
 /// An entry of `[[routing.rules]]`, with the messages that it has matched.
@@ -124,6 +127,7 @@ struct RoutingReport {
 pub(super) struct RuleReport {
     /// Its number, from 1.
     pub rule: usize,
+    when: String,
     action: String,
     pub messages: u64,
     /// The messages that it could not read, by the cause.
@@ -135,6 +139,7 @@ impl RuleReport {
     pub fn all(shown: &RoutedReport) -> impl Iterator<Item = RuleReport> {
         shown.rules.written().iter().enumerate().map(|(index, rule)| RuleReport {
             rule: index + 1,
+            when: excerpt(&shown.rules.written_conditions[index]),
             action: rule.action(),
             messages: shown.outcomes.of_rule(index),
             undecided: shown.outcomes.undecided_of_rule(index).collect(),
@@ -222,11 +227,20 @@ impl RoutedStatusReport {
             errors: shown.counters.errors,
             failures: shown.failures,
             last_error: shown.last_error.to_string(),
+            last_error_at: view.last_error_at.map(|at| at.to_string()),
             resets: shown.counters.resets,
             epoch: shown.epoch,
             routing: routing_report(shown),
             outcomes: OutcomeReport::all(shown, losses, advisor),
             files: shown.status.files,
+        }
+    }
+
+    pub(super) fn drop_advice_on_dead_letters(&mut self) {
+        let dead_lettered = MessageOutcome::DeadLettered.as_str();
+        for outcome in self.outcomes.iter_mut().filter(|it| it.outcome == dead_lettered) {
+            outcome.advice.clear();
+            outcome.remedies.clear();
         }
     }
 }
@@ -309,6 +323,7 @@ fn routing_report(shown: &RoutedReport) -> RoutingReport {
         lost_tails: outlet.lost_tails,
         not_durable: shown.topics_acking_from_memory.iter().map(TopicNameReport::from).collect(),
         rules: RuleReport::all(shown).collect(),
+        counting_since: shown.outcomes.counting_since().map(|since| since.to_string()),
     }
 }
 

@@ -160,7 +160,7 @@ pub(super) fn perform(file: &Path, request: &DeadLetterRequest<'_>, as_json: boo
     };
     match request.perform(&mut config) {
         Ok(DeadLetterOutput { text, json, exit }) => {
-            report::out(&if as_json { report::printable_json(&json) } else { text });
+            report::out(&if as_json { json.to_string() } else { text });
             exit
         }
         Err((exit, message)) => report::fail(as_json, exit, &message),

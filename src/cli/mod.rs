@@ -46,6 +46,7 @@ pub(crate) use remote::parse_admin_address;
 
 use self::command::command_line;
 use crate::ops::exit::Exit;
+use crate::ops::text;
 
 /// Runs the process's command line.
 pub fn main() -> ExitCode {
@@ -61,10 +62,13 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let outcome = parse(&arguments).and_then(|matches| command::run(&matches));
     log_queue::finish();
-    match outcome {
-        Ok(exit) => exit.into(),
-        Err(error) => usage(&error, command::reports_errors_as_json(&arguments)).into(),
-    }
+    let exit =
+        outcome.unwrap_or_else(|error| usage(&error, command::reports_errors_as_json(&arguments)));
+    let Some(error) = text::take_write_error() else { return exit.into() };
+    text::complain(&format!(
+        "error: the output is incomplete, because it cannot be written: {error}"
+    ));
+    if exit == Exit::Ok { Exit::Findings.into() } else { exit.into() }
 }
 
 fn parse(arguments: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
@@ -75,8 +79,7 @@ fn parse(arguments: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
 /// Prints a usage error, or the output of `--help` or `--version`.
 fn usage(error: &clap::Error, json: bool) -> Exit {
     if !error.use_stderr() {
-        // Fails only on a closed pipe.
-        let _ = error.print();
+        error.print().unwrap_or_else(text::record_write_error);
         return Exit::Ok;
     }
     if json {

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 
 use super::report;
 use crate::batch::TopicName;
+use crate::batch::escape_unprintable;
 use crate::ops::check::online::dry_run::{MirrorDryRun, TopicAction, TopicDryRun};
 use crate::ops::exit::Exit;
 use crate::ops::finding::Finding;
 use crate::ops::plan::plan;
-use crate::status::advice::escape_unprintable;
 use crate::status::readiness::CutoverReadiness;
 
 /// The rows of each list that are printed without `--all`.

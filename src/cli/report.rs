@@ -98,15 +98,6 @@ pub(crate) fn exit_or_fail(json: bool, result: Result<Exit, CommandError>) -> Ex
     }
 }
 
-/// JSON in which no character can command a terminal.
-pub(super) fn printable_json(value: &Value) -> String {
-    let escape = |c: char| match crate::status::advice::is_unprintable(c) {
-        true => format!("\\u{:04x}", u32::from(c)),
-        false => c.to_string(),
-    };
-    value.to_string().chars().map(escape).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -146,7 +146,7 @@ fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p RoutedPlan, String> {
 
 fn text(explanation: Explanation) -> String {
     let destination = match &explanation.destination {
-        Some(topic) => topic.to_string(),
+        Some(topic) => format!("{topic:#}"),
         None => "none".to_owned(),
     };
     let partition = match explanation.partition {
@@ -164,7 +164,7 @@ fn text(explanation: Explanation) -> String {
     ];
     lines.extend(explanation.rule.map(|number| format!("rule:        {number}")));
     if let Some(topic) = &explanation.dead_letter {
-        lines.push(format!("dead letter: {topic}"));
+        lines.push(format!("dead letter: {topic:#}"));
     }
     if !explanation.stripped.is_empty() {
         lines.push(format!("left out:    {}", explanation.stripped.join(", ")));

@@ -19,7 +19,6 @@ use crate::ops::exit::CommandError;
 use crate::ops::message_output::{self, MessageContent};
 use crate::ops::tail::{TailOutput, TailRequest, TailStart, TailedMessage};
 use crate::state_dir::has_lost_its_reader;
-use crate::status::advice::escape_unprintable;
 use crate::time::UnixMicros;
 
 /// The limit of `--last`, whose search remembers the place of each message.
@@ -107,7 +106,7 @@ impl TopicsArgs {
         });
         let listing = listing.map_err(|error| (Exit::Peer, error.to_string()))??;
         match self.json {
-            true => report::out(&report::printable_json(&listing.json())),
+            true => report::out(&listing.json().to_string()),
             false => report::out(&listing.text()),
         }
         Ok(Exit::Ok)
@@ -149,11 +148,7 @@ impl TailArgs {
         let exit = with_cluster(&config, &plan, scope_of_topic(topic), async |cluster| {
             request.perform(cluster, &mut printer).await
         });
-        if let Some(error) = printer.error.filter(|error| error.kind() != io::ErrorKind::BrokenPipe)
-        {
-            let why = format!("the output is incomplete, because it cannot be written: {error}");
-            return Err(CommandError::Other(Exit::Findings, why));
-        }
+        printer.error.into_iter().for_each(crate::ops::text::record_write_error);
         Ok(exit.map_err(|error| (Exit::Peer, error.to_string()))??)
     }
 }
@@ -209,7 +204,7 @@ impl MessagePrinter<'_> {
     fn write_readable(&mut self, tailed: &TailedMessage<'_>) -> io::Result<()> {
         let TailedMessage { topic, partition, appended_at, message } = tailed;
         let cluster = self.cluster;
-        let topic = escape_unprintable(&format!("{topic:#}"));
+        let topic = format!("{topic:#}");
         let offset = message.offset;
         let time = report::utc(appended_at.0);
         writeln!(self.out, "{cluster} {topic} partition {partition} offset {offset} at {time}")?;

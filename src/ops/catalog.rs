@@ -18,7 +18,6 @@ use crate::fanout::admission::LONGEST_NAME;
 use crate::iggy_client::admin::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::ingest::iggy::evidence::TopicScope;
-use crate::status::advice::escape_unprintable;
 
 /// Reads the configuration at `path`, with the credentials of the chosen cluster only.
 pub(crate) fn load_cluster(
@@ -206,7 +205,7 @@ impl TopicListing {
         let row = |(name, info): &(TopicName, TopicInfo)| {
             let age = |micros| humantime::format_duration(Duration::from_micros(micros));
             vec![
-                escape_unprintable(&format!("{name:#}")),
+                format!("{name:#}"),
                 info.partitions_count.to_string(),
                 info.messages_count.to_string(),
                 HumanBytes(info.size).to_string(),

@@ -114,7 +114,7 @@ impl ClusterComparison<'_> {
             let mut is_moving = self.names.stream_copy_of(stream).as_ref() == Some(stream);
             for (topic, id) in topics {
                 let name = TopicName::new(stream, topic);
-                let label = format!("topic {}", escaped(&name));
+                let label = format!("topic {name:#}");
                 if unrenamed.contains(&name) {
                     is_moving = true;
                     compare_id(&label, (topic, *id), &topic_ids, &mut report);
@@ -185,7 +185,7 @@ impl ClusterComparison<'_> {
         is_dry: bool,
     ) -> CutoverReadiness {
         let plan = self.source;
-        let name = escaped(&topic.upstream);
+        let name = format!("{:#}", topic.upstream);
         let syncs = plan.sync_topic_options.unwrap_or_else(|| !plan.topics.contains(topic));
         let mut report = CutoverReadiness::default();
         let can_lower = copy.as_ref().is_some_and(|copy| takes_lower_limits(original, copy));
@@ -292,7 +292,7 @@ async fn group_ids(
     let copies = IdsByName::from_iter(copies.iter().map(|it| (&*it.name, it.id)));
     for GroupInfo { name, id, .. } in originals.iter().filter(|it| !it.name.starts_with(OWN_PREFIX))
     {
-        let label = format!("group {name:?} of {}", escaped(&topic.upstream));
+        let label = format!("group {name:?} of {:#}", topic.upstream);
         compare_id(&label, (name, *id), &copies, &mut report);
     }
     Ok(report)
@@ -321,7 +321,7 @@ async fn shifts(
     if !shifted.is_empty() {
         let partitions = list(&shifted, ", ");
         let seen = format!("has other offsets at the destination, in partition {partitions}");
-        report.warn(ConcernKind::OffsetsShift, format!("topic {} {seen}", escaped(name)));
+        report.warn(ConcernKind::OffsetsShift, format!("topic {name:#} {seen}"));
     }
     Ok(report)
 }
@@ -338,8 +338,4 @@ async fn with_offsets(
         Ok(up.offset(name, partition, consumer.clone()).await?.map(|_| consumer.clone()))
     });
     Ok(found.await?.into_iter().flatten().collect())
-}
-
-fn escaped(name: &TopicName) -> String {
-    name.to_string().escape_debug().to_string()
 }

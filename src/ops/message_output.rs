@@ -12,10 +12,10 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+use crate::batch::{escape_unprintable, is_unprintable};
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::user_headers;
 use crate::iggy_wire::header_value::{HeaderValue, kind_name};
-use crate::status::advice::{escape_unprintable, is_unprintable};
 
 /// How much of a payload is shown to people, if it is text and if it is not.
 const MAX_SHOWN_TEXT_BYTES: usize = 64 << 10;

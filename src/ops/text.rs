@@ -3,26 +3,51 @@
 //! Names come from databases and brokers, so control characters are escaped before a terminal sees
 //! them.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
+use std::sync::{Mutex, PoisonError};
 
-use crate::status::advice::escape_where;
+use crate::batch::is_unprintable;
 use crate::time::UnixMicros;
 
-/// Prints a result.
+/// The first failure to write a result.
+static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
+
+/// Prints a result. If that fails, the command goes on, and ends with [`take_write_error`].
 pub fn out(text: &str) {
-    let mut stdout = std::io::stdout().lock();
-    // Ignore a closed pipe: the reader does not want the rest.
-    let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
+    let mut stdout = io::stdout().lock();
+    if let Err(error) = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush()) {
+        record_write_error(error);
+    }
+}
+
+/// Records that a result is incomplete. A closed pipe means that the reader wants no more of it.
+pub(crate) fn record_write_error(error: io::Error) {
+    if error.kind() != io::ErrorKind::BrokenPipe {
+        WRITE_ERROR.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+    }
+}
+
+pub(crate) fn take_write_error() -> Option<io::Error> {
+    WRITE_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
 /// Prints to standard error.
 pub fn complain(text: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{}", printable(text));
+    let _ = writeln!(io::stderr().lock(), "{}", printable(text));
 }
 
-/// Escapes terminal control characters, because names come from databases and brokers.
+/// Escapes control characters and invisible ones. JSON and TOML keep their meaning, because they
+/// have those from U+007F on only in strings, and the others never.
 pub(crate) fn printable(text: &str) -> String {
-    escape_where(text, |c| c.is_control() && !matches!(c, '\n' | '\t'))
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            _ if !is_unprintable(c) || matches!(c, '\n' | '\t') => shown.push(c),
+            ..'\x7f' => shown.extend(c.escape_default()),
+            _ => shown.push_str(&format!("\\u{:04x}", u32::from(c))),
+        }
+    }
+    shown
 }
 
 /// Formats rows under a header. A column is right-aligned if its first row holds a number.
@@ -83,6 +108,7 @@ mod tests {
         let name = "t\u{1b}]0;owned\u{7}\r";
         assert_eq!(printable(name), r"t\u{1b}]0;owned\u{7}\r");
         assert_eq!(printable("ä: 1\n\tnext"), "ä: 1\n\tnext");
+        assert_eq!(printable("\"Bonn\u{200b}\u{9b}\""), r#""Bonn\u200b\u009b""#);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use std::fmt::{self, Write as _};
 use super::cluster_names::ClusterNames;
 use super::remedies::{self, SourceRemedies};
 use super::template::AdviceTemplate;
+use crate::batch::is_unprintable;
 use crate::config::iggy_connectors::{risk_flags, unmarked};
 use crate::config::service::Service;
 use crate::config::{Config, Risk, RoutedPlan};
@@ -288,30 +289,6 @@ fn configured(plan: &RoutedPlan) -> AdviceNames {
         names.0.push(("role", sql_name(&postgres.user)));
     }
     names.with_some("slot", plan.capture().map(|it| &it.slot))
-}
-
-/// Whether a character commands a terminal, breaks the line, reorders the text or is invisible.
-pub(crate) fn is_unprintable(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
-        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
-}
-
-/// `text` with those characters escaped.
-pub(crate) fn escape_unprintable(text: &str) -> String {
-    escape_where(text, is_unprintable)
-}
-
-/// `text` with the characters that `needs_escape` selects written as in a Rust literal.
-pub(crate) fn escape_where(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        match needs_escape(c) {
-            true => shown.extend(c.escape_default()),
-            false => shown.push(c),
-        }
-    }
-    shown
 }
 
 /// Whether a character would end a step or an alternative, begin a placeholder, or is unprintable.

@@ -21,15 +21,6 @@ use crate::time::{Now, UnixMicros};
 const TRANSIT: Duration = Duration::from_secs(1);
 const CONDITION: [&str; 8] =
     ["status", "reason", "since", "detail", "seen", "advice", "cause", "remedies"];
-/// From the best to the worst.
-const SEVERITY: [Status; 6] = [
-    Status::Running,
-    Status::Stopped,
-    Status::Stopping,
-    Status::Starting,
-    Status::Degraded,
-    Status::Error,
-];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -282,9 +273,9 @@ fn is_fault(condition: &Value) -> bool {
 
 /// A status that this release does not know is the worst.
 fn rank(condition: &Value) -> (usize, bool, bool) {
-    let severity = SEVERITY.iter().position(|it| condition["status"] == it.as_str());
+    let severity = Status::severity_of(condition["status"].as_str().unwrap_or_default());
     let code = condition["reason"].as_str().unwrap_or_default();
-    (severity.unwrap_or(SEVERITY.len()), !code.is_empty(), code != reason::STANDBY.code)
+    (severity, !code.is_empty(), code != reason::STANDBY.code)
 }
 
 /// The objects of a list, each with the name of the member.

@@ -55,6 +55,13 @@ pub enum Status {
 }
 
 impl Status {
+    /// Ranks the status with this label. An unknown one, as of a later release, is the worst.
+    pub(crate) fn severity_of(label: &str) -> usize {
+        use Status::{Degraded, Error, Running, Starting, Stopped, Stopping};
+        let ascending = [Running, Stopped, Stopping, Starting, Degraded, Error];
+        ascending.iter().position(|it| it.as_str() == label).unwrap_or(ascending.len())
+    }
+
     /// The label in status and metrics.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -4,8 +4,8 @@
 //! in `status::requests`. Status, the log, metrics and the alerts then need no further code.
 //! The feed also passes each loss on to the source's [`LossLedger`].
 
-use super::advice::escape_unprintable;
 use super::losses::{Loss, LossLedger};
+use crate::batch::escape_unprintable;
 use crate::config::rules::Cause;
 use crate::time::UnixMicros;
 
@@ -116,12 +116,19 @@ pub(crate) struct Outcomes {
     /// The messages that each written rule could not read, by its index and by the cause.
     undecided_counts: Vec<[u64; Cause::ALL.len()]>,
     now: UnixMicros,
+    began_at: Option<UnixMicros>,
 }
 
 impl Outcomes {
     /// Dates the records that follow.
     pub fn set_time(&mut self, now: UnixMicros) {
         self.now = now;
+        self.began_at.get_or_insert(now);
+    }
+
+    /// The time from which the counts run.
+    pub fn counting_since(&self) -> Option<UnixMicros> {
+        self.began_at
     }
 
     /// No entries, at the same time.

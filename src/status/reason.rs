@@ -843,3 +843,10 @@ pub(crate) const DELETED_UNCOPIED: Reason = Reason { status: Status::Degraded, .
 /// The reasons for which a cluster that can be reached gives no session.
 pub(crate) const SESSION_REFUSALS: [Reason; 4] =
     [LOGIN_REFUSED, CLUSTER_TLS_FAILED, UNTESTED_SERVER, UNKNOWN_PROTOCOL];
+
+/// Whether this code concerns a whole server, so that every topic and task that uses it reports it.
+pub(crate) fn is_outage(code: &str) -> bool {
+    let of_upstream = [UPSTREAM_UNREACHABLE, UPSTREAM_NO_MAJORITY];
+    let of_destination = [DESTINATION_UNREACHABLE, DESTINATION_NO_MAJORITY];
+    of_upstream.iter().chain(&of_destination).chain(&SESSION_REFUSALS).any(|it| it.code == code)
+}

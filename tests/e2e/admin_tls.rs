@@ -20,13 +20,13 @@ fn configure(home: &Home, down: &str, admin: &str) {
     fs::write(home.config_file(), text).expect("written");
 }
 
-fn tls(home: &Home) -> String {
+pub fn tls(home: &Home) -> String {
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| home.path().join(name));
     format!("tls = {{ cert_file = {cert:?}, key_file = {key:?} }}")
 }
 
 /// Writes a certificate for `name`, its key, and its new authority as the file `ca`.
-fn issue(home: &Home, name: &str, ca: &str) {
+pub fn issue(home: &Home, name: &str, ca: &str) {
     let authority = Authority::new(ca);
     let leaf = authority.issue(&[name]);
     let pem = authority.certificate_pem();
@@ -36,7 +36,7 @@ fn issue(home: &Home, name: &str, ca: &str) {
 }
 
 /// Runs a command line, in which `~` is the directory of `home` and `@` its admin address.
-fn run(home: &Home, line: &str) -> (i32, String) {
+pub fn run(home: &Home, line: &str) -> (i32, String) {
     let line = line.replace("CONFIG", &home.config_file().to_string_lossy());
     let line = line.replace('@', &home.admin().to_string());
     let line = line.replace('~', &home.path().to_string_lossy());

@@ -558,3 +558,21 @@ fn a_hangup_does_not_end_the_daemon() {
     log.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
 }
+
+#[test]
+fn a_result_that_cannot_be_written_is_an_error_unless_the_pipe_is_closed() {
+    let place = Place::new();
+    let config = place.config();
+    let show = ["state", "show", "--json", "--config", config.to_str().unwrap()];
+    for words in [&show[..], &["config", "schema"], &["--help"]] {
+        let run = |out: Stdio| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+            let output = command.args(words).stdout(out).output().unwrap();
+            (output.status.code(), String::from_utf8(output.stderr).unwrap())
+        };
+        let (code, said) = run(std::fs::File::create("/dev/full").unwrap().into());
+        assert!(code == Some(1) && said.contains("the output is incomplete"), "{words:?}: {said}");
+        let (_, closed) = std::io::pipe().unwrap();
+        assert_eq!(run(closed.into()), (Some(0), String::new()), "{words:?}");
+    }
+}

@@ -183,3 +183,13 @@ expect = { verdict = "send" }
     assert!(note["advice"].as_str().unwrap().contains("add the table"));
     drop(dir);
 }
+
+#[test]
+fn a_blank_or_an_invisible_character_shows_in_a_destination() {
+    for (name, shown) in [("login ", r#""login ""#), ("login\u{200b}", r"login\u{200b}")] {
+        let row = json!({"id": 1, "event_type": name, "tenant": "identity", "user_id": "a"});
+        let ran = explain("public.events", &row.to_string(), &[]);
+        assert!(ran.out.contains(&format!("identity/{shown}")), "{}{}", ran.out, ran.err);
+        assert!(!ran.out.contains('\u{200b}'), "{}", ran.out);
+    }
+}

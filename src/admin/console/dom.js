@@ -45,7 +45,7 @@ function patch(node, model) {
 /** A table. Each column is [heading, class of its cells, function from a row to the content]. */
 export function table(columns, rows) {
   const heading = ([text, kind]) => html("th", { scope: "col", class: kind }, text);
-  const cells = (row) => columns.map(([, kind, show]) => html("td", { class: kind }, show(row)));
+  const cells = (row) => columns.map(([label, kind, show]) => html("td", { class: kind, "data-label": label }, show(row)));
   return html("table", {},
     html("thead", {}, html("tr", {}, columns.map(heading))),
     html("tbody", {}, rows.map((row) => html("tr", {}, cells(row)))));

@@ -58,7 +58,7 @@ function hasReason(source, reason) {
 }
 
 /** The topic for whose acks a source waits, if that source has a fault. */
-export function blockingTopic(source) {
+function blockingTopic(source) {
   const isFaulty = source.status === "Degraded" || source.status === "Error";
   return (isFaulty && (source.capture ?? source.routed)?.pending.held_by) || null;
 }

@@ -5,6 +5,7 @@ const WHOLE = new Intl.NumberFormat("en-US");
 const SHORT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 3 });
 const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumFractionDigits: 2 });
 const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const UNPRINTABLE = /[\p{Cc}\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]/gu;
 const SIZES = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
 /** Every digit of an integer. */
@@ -53,8 +54,14 @@ export function ranges(numbers, most) {
   return runs.join(", ") + (at < numbers.length ? ` and ${count(numbers.length - at)} more` : "");
 }
 
-/** A name that begins or ends with white space is quoted. */
+/** How long before `now` a timestamp lies. */
+export function age(timestamp, now) {
+  return duration((Date.parse(now) - Date.parse(timestamp)) / 1000);
+}
+
+/** A name that begins or ends with white space is quoted, and an invisible character is escaped. */
 export function topic(name) {
-  const shown = (part) => (/^\s|\s$/.test(part) ? `"${part}"` : part);
+  const escaped = (part) => part.replace(UNPRINTABLE, (it) => `\\u{${it.codePointAt(0).toString(16)}}`);
+  const shown = (part) => (/^\s|\s$/.test(part) ? `"${escaped(part)}"` : escaped(part));
   return `${shown(name.stream)}/${shown(name.topic)}`;
 }

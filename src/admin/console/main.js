@@ -12,12 +12,17 @@ const POLL_MS = 2000;
 /** The pause is at least this multiple of a poll's duration, which spares a busy daemon. */
 const PAUSE_FACTOR = 3;
 const MAX_PAUSE_MS = 15_000;
+/** A table begins with this many rows, and each "Show more" multiplies them. */
+const FIRST_ROWS = 25;
+const MORE_ROWS_FACTOR = 4;
 
 const find = (selector) => document.querySelector(selector);
 /** The last answers, and when they arrived. */
 let latest = null;
 /** Why the last poll failed; null if it did not. */
 let failure = null;
+/** The number of rows of each section in which "Show more" was pressed. */
+const limits = new Map();
 /** Ends the pause between two polls. */
 let wake = () => {};
 
@@ -101,15 +106,15 @@ function draw() {
   drawGroup(status);
   find("#source").hidden = !source;
   if (!source) return;
-  update(find("#summary"), views.summary(source));
+  update(find("#summary"), views.summary(source, status.daemon.now));
   const width = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
   update(find("#plots"), views.plots(source, { history, now: status.daemon.now, width }));
   drawRows("#partitions", views.partitions, source.feeds.length > 0 && source.feeds);
   const snapshots = source.capture?.snapshots.tables;
   drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
-  drawRows("#rules", views.rules, (source.capture ?? source.routed)?.routing.rules);
-  const destinationsView = (rows, filter) => views.destinations(rows, filter, source);
-  drawRows("#destinations", destinationsView, destinations.key === source.key && destinations.rows);
+  const routing = (source.capture ?? source.routed)?.routing;
+  drawRows("#rules", views.rules, routing?.rules && routing);
+  drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
 }
 
 function drawGroup({ group, sources }) {
@@ -124,13 +129,20 @@ function drawGroup({ group, sources }) {
 function drawRows(section, view, all) {
   find(section).hidden = !all;
   if (!all) return;
-  const { shown, rows } = view(all, find(`${section} input`).value);
+  const [filter, limit] = [find(`${section} input`).value, limits.get(section) ?? FIRST_ROWS];
+  const { shown, rows, hasMore } = view(all, { filter, limit, now: latest.status.daemon.now });
   update(find(`${section} .shown`), shown);
   update(find(`${section} .rows`), rows);
+  find(`${section} button`).hidden = !hasMore;
+  find(`${section} button`).onclick = () => {
+    limits.set(section, limit * MORE_ROWS_FACTOR);
+    draw();
+  };
 }
 
 addEventListener("hashchange", () => {
   for (const filter of document.querySelectorAll("main input")) filter.value = "";
+  limits.clear();
   draw();
   find("#summary").scrollIntoView({ block: "nearest" });
   wake();

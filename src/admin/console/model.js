@@ -1,7 +1,5 @@
 // What the page derives from the API: lag, order, findings and history. It touches no element.
 
-import { topic } from "./format.js";
-
 /** A lag older than this is a lower bound, as in `tidegate status`. */
 const STALE_MS = 30_000;
 const SEVERITY = ["Running", "Stopped", "Stopping", "Starting", "Degraded", "Error"];
@@ -104,12 +102,6 @@ export function worstPartitions(feeds) {
     -(it.retention_headroom_seconds ?? Infinity), it.lag_messages ?? Infinity]);
 }
 
-/** Open breakers first, then destinations that are not ready. A mirror's have neither field. */
-export function worstDestinations(rows) {
-  return descending(rows, ({ breaker = "closed", state = "ready", last_error }) =>
-    [breaker !== "closed", !["ready", "idle", "deleted"].includes(state), last_error !== ""]);
-}
-
 export function membersOf(group) {
   return [...group.members].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
 }
@@ -120,37 +112,10 @@ export function ownersOf(group) {
   return [...rows(null, group.unowned), ...membersOf(group).flatMap((it) => rows(it.name, it.owns))];
 }
 
-/**
- * Everything that has a reason, worst first. Partitions with the same reason count as one,
- * and so do findings that differ only in their topic.
- */
-export function findingsOf(sources) {
-  return descending(sources.flatMap(findingsOfSource), (finding) => [severity(finding)]);
-}
-
-function findingsOfSource(source) {
-  const found = new Map();
-  const add = (part, subject, group) => {
-    if (["", "standby"].includes(part.reason) && part.status === "Running") return;
-    const key = `${part.status} ${part.reason} ${group}`;
-    if (found.has(key)) found.get(key).others += 1;
-    else found.set(key, { ...part, source: source.key, subject, others: 0 });
-  };
-  source.findings.forEach((it) => add(it, it.topic ? topic(it.topic) : "", it.detail));
-  for (const feed of source.feeds) {
-    add(feed, `${topic(feed.upstream)}, partition ${feed.partition}`, "feeds");
-  }
-  const routed = source.capture ?? source.routed;
-  if (routed) add({ ...routed, member: source.member }, "", "routed");
-  if (found.size === 0) add(source, source.subject, "source");
-  // An outage stops the partitions and the tasks of a source alike, and its cause is shown once.
-  const all = descending([...found.values()], (finding) => [severity(finding), !finding.subject]);
-  const causes = new Set();
-  return all.filter(({ detail, subject, member }) => {
-    const isRepeated = causes.has(detail);
-    if (detail && !subject && !member) causes.add(detail);
-    return !isRepeated;
-  });
+/** The problems of all sources, worst first. The summary of a source shows a note without a reason. */
+export function problemsOf(sources) {
+  const all = sources.flatMap(({ key, problems }) => problems.map((problem) => ({ ...problem, source: key })));
+  return descending(all.filter((it) => it.reason || it.status !== "Running"), (it) => [severity(it)]);
 }
 
 /**

@@ -21,12 +21,12 @@ export function state({ status, reason }) {
 
 /** A name from outside. Its writing direction cannot reorder the text around it. */
 export function name(text) {
-  return html("bdi", {}, typeof text === "string" ? breakableAtSlashes(text) : text);
+  return html("bdi", {}, typeof text === "string" ? breakable(text) : text);
 }
 
-/** A path that is too long for its line then wraps between its parts, and not within one. */
-function breakableAtSlashes(path) {
-  return path.split(/(?<=\/)/).map((part, at) => [at > 0 && html("wbr", {}), part]);
+/** A name that is too long for its line then wraps between its words, and not within one. */
+function breakable(text) {
+  return text.split(/(?<=[/_.-])/).map((part, at) => [at > 0 && html("wbr", {}), part]);
 }
 
 export function muted(...content) {
@@ -35,12 +35,18 @@ export function muted(...content) {
 
 /** A text of the daemon, in which each command or setting stands between backticks. */
 export function prose(text) {
-  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? html("code", { class: "step" }, part) : part));
+  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? step(part) : part));
+}
+
+/** A command wraps between its arguments, and within one only if that is longer than a line. */
+function step(command) {
+  const argument = (text) => html("span", {}, text.split(/(?<=\/)/).map((part) => [part, html("wbr", {})]));
+  return html("code", { class: "step" }, command.split(/( )/).map((part, at) => (at % 2 ? part : argument(part))));
 }
 
 /** The name of a source, as a link that selects it. */
 export function sourceLink(source, chosen) {
-  return html("a", { href: `#/${source.key}`, "aria-current": source === chosen }, source.key);
+  return html("a", { href: `#/${source.key}`, "aria-current": source === chosen }, breakable(source.key));
 }
 
 export function lagText({ value, unit, suffix, isLowerBound }) {

@@ -1,24 +1,21 @@
 // What a failover to a standby would lose now, and whether its clients could move.
 
 import { html } from "./dom.js";
-import { count, duration } from "./format.js";
+import { age, count, duration } from "./format.js";
 import { conditionsOf, isElsewhere } from "./model.js";
 import { badge, facts, muted, name, prose } from "./parts.js";
 
-const MAX_STANDBYS = 10;
 /** With these reasons, the standby may lack messages that no lag counts. */
 const UNCOUNTED_LOSSES = ["listing_failed", "destination_not_ready"];
 const GROUP_STATES = [["failed", "bad"], ["ahead", "warn"], ["behind", "warn"], ["active", "idle"], ["synced", "good"]];
 
-/** A standby is a mirror that syncs consumer offsets or permissions. */
+/** The destination of every mirror is a standby. */
 export function isStandby(source) {
-  return Boolean(source.readiness ?? source.consumer_offsets) && !isElsewhere(source);
+  return source.kind === "iggy" && !isElsewhere(source);
 }
 
 export function standbys(sources, now) {
-  const rest = sources.length - MAX_STANDBYS;
-  return [sources.slice(0, MAX_STANDBYS).map((source) => standby(source, now)),
-    rest > 0 && muted(`${count(rest)} more are in /status.`)];
+  return sources.map((source) => standby(source, now));
 }
 
 function standby(source, now) {
@@ -34,7 +31,7 @@ function standby(source, now) {
     facts([
       ["A failover now would lose", failoverLoss(source)],
       ["Consumer groups", consumerGroups(source.consumer_offsets, now)],
-      ["Readiness", readiness(source, now)],
+      ["Readiness", (source.readiness || source.losses?.length > 0) && readiness(source, now)],
     ]),
     html("ul", {}, obstacles.map(concern("bad", "Obstacle")), shownWarnings.map(concern("idle", "Warning"))));
 }
@@ -42,10 +39,6 @@ function standby(source, now) {
 /** A figure, and below it a note that qualifies it. */
 function figure(main, note) {
   return [html("strong", {}, main), html("p", { class: "muted" }, note)];
-}
-
-function ago(timestamp, now) {
-  return `${duration((Date.parse(now) - Date.parse(timestamp)) / 1000)} ago`;
 }
 
 function counted(number, noun) {
@@ -77,16 +70,16 @@ function failoverLoss(source) {
 }
 
 function consumerGroups(offsets, now) {
-  if (!offsets) return figure(muted("Not synced"), prose("set `sync_consumer_offsets = true` to sync them"));
+  if (!offsets) return figure(muted("Would start over"), prose("`sync_consumer_offsets = true` syncs their offsets"));
   if (!offsets.last_round) return figure(badge("idle", "Not synced yet"), "no round has been complete");
   const states = GROUP_STATES.filter(([word]) => offsets[`groups_${word}`] > 0)
     .map(([word, tone]) => [badge(tone, `${count(offsets[`groups_${word}`])} ${word}`), " "]);
-  return figure(states.length > 0 ? states : "None", `last complete round ${ago(offsets.last_round, now)}`);
+  return figure(states.length > 0 ? states : "None", `last complete round ${age(offsets.last_round, now)} ago`);
 }
 
 function readiness({ readiness: report, losses = [] }, now) {
   const obstacles = report?.obstacles.length ?? 0;
-  const checked = report?.checked_at ? `checked ${ago(report.checked_at, now)}` : "no check has been complete";
+  const checked = report?.checked_at ? `checked ${age(report.checked_at, now)} ago` : "no check has been complete";
   const concerns = [losses.length > 0 && "Unacknowledged loss", obstacles > 0 && counted(obstacles, "obstacle")].filter(Boolean);
   if (concerns.length > 0) return figure(concerns.map((concern) => [badge("bad", concern), " "]), checked);
   return figure(report?.checked_at ? badge("good", "Clients can move") : badge("idle", "Not known yet"), checked);

@@ -1,23 +1,27 @@
 // Turns the daemon's answers into elements.
 
 import { html, table } from "./dom.js";
-import { blockingTopic } from "./flow.js";
-import { bytes, count, duration, ranges, rounded, topic } from "./format.js";
-import {
-  findingsOf, isElsewhere, lagOf, membersOf, partitionLag, seriesOf, worstDestinations, worstPartitions,
-} from "./model.js";
+import { age, bytes, count, duration, ranges, rounded, topic } from "./format.js";
+import { isElsewhere, lagOf, membersOf, partitionLag, problemsOf, seriesOf, worstPartitions } from "./model.js";
 import { badge, facts, lagText, muted, name, prose, sourceLink, state, toneOf } from "./parts.js";
 import { plot, sparkline } from "./plot.js";
 
-const MAX_ROWS = 25;
-const MAX_FINDINGS = 25;
-const MAX_MEMBERS = 100;
 const MAX_RANGES = 12;
 const BRIEF_BACKLOG_SECONDS = 2;
 /** For a text from a server, or one that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
-const RESTING_STATES = { preparing: "Preparing", idle: "Idle", deleted: "Deleted" };
-const OUTCOMES = { lost: "bad", unmatched: "idle" };
+const HEALTH = {
+  blocking: ["bad", "Blocks the source"],
+  failing: ["warn", "Failing"],
+  refused: ["warn", "Refused"],
+  waiting: ["idle", "Waiting"],
+  unknown: ["idle", "Unknown"],
+  preparing: ["idle", "Preparing"],
+  ready: ["good", "Ready"],
+  idle: ["idle", "Idle"],
+  deleted: ["idle", "Deleted"],
+};
+const OUTCOMES = { lost: "bad", dead_lettered: "idle", unmatched: "idle" };
 const STAGES = { done: "good", blocked: "warn" };
 const NODE_STATES = { current: "good", silent: "bad" };
 const MAJORITIES = {
@@ -31,6 +35,11 @@ const BREAKERS = { closed: "closed", half_open: "half open", open: "open" };
 /** A time that may be unknown, or may not apply. */
 function span(seconds) {
   return seconds === null ? muted("–") : duration(seconds);
+}
+
+/** The last error of a source, a partition or a destination, with its age. */
+function lastError({ last_error, last_error_at }, now) {
+  return last_error && [last_error_at && muted(`${age(last_error_at, now)} ago: `), prose(last_error)];
 }
 
 /** The progress of all snapshots of a capture, or false if none is unfinished. */
@@ -106,35 +115,33 @@ export function findings(status) {
     source: "configuration", status: "Error", reason: "reload_refused", since: finished_at,
     detail: error, advice: "correct the file and reload; the earlier configuration runs meanwhile",
   };
-  const all = [...(error ? [refused] : []), ...findingsOf(status.sources)];
+  const all = [...(error ? [refused] : []), ...problemsOf(status.sources)];
   const [losses, outcomes] = [status.sources.flatMap(lossesOf), status.sources.flatMap(outcomesOf)];
   const letters = deadLettersOf(status.sources);
-  const total = losses.length + all.length + letters.length + outcomes.length;
-  if (total === 0) return muted("None.");
-  const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
+  const { now } = status.daemon;
   const item = (it) => html("article", { class: toneOf(it.status) },
     html("p", {},
       html("strong", {}, it.source), " ", state(it), it.subject && [" ", name(it.subject)],
       it.member && [" on member ", brief(it.member)],
-      it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
+      it.count > 1 && ` and ${count(it.count - 1)} more`, " ", muted(`for ${age(it.since, now)}`)),
     it.cause && html("p", {}, prose(it.cause)),
     it.detail && html("p", { class: it.cause ? "muted" : "" }, prose(it.seen || it.detail)),
     whatToDo(it));
+  // Dead letters that still wait have an entry of their own.
   const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
     html("p", {},
       html("strong", {}, it.source), " ",
       badge(OUTCOMES[it.outcome] ?? "warn", `${it.count > 0 ? count(it.count) : "possibly some"} ${it.outcome.replace("_", "-")}`), " ",
-      html("code", {}, it.reason), it.subject && [" ", name(it.subject)], " ", muted(`the last ${age(it.last_at)} ago`)),
+      html("code", {}, it.reason), it.subject && [" ", name(it.subject)], " ", muted(`the last ${age(it.last_at, now)} ago`)),
     html("p", {}, name(prose(it.last_cause))),
     whatToDo(it));
   // A loss comes first, because it cannot be undone and does not go away by itself.
   const shown = [[losses, outcome], [all, item], [letters, deadLetters], [outcomes, outcome]]
-    .flatMap(([list, show]) => list.slice(0, MAX_FINDINGS).map(show));
-  const rest = total - shown.length;
-  return [shown, rest > 0 && muted(`${rest} more are in /status.`)];
+    .flatMap(([list, show]) => list.map(show));
+  return shown.length > 0 ? shown : muted("None.");
 }
 
-export function summary(source) {
+export function summary(source, now) {
   const { totals, capture, bottleneck } = source;
   const routed = capture ?? source.routed;
   // Every busy mirror has a brief backlog now and then, for which the daemon makes no estimates.
@@ -160,11 +167,11 @@ export function summary(source) {
     ["Snapshot", snapshotProgress(capture)],
     ["Files", routed?.files && count(routed.files.followed)],
     ["Position", routed?.position],
-    ["Held by", routed?.pending.held_by && topic(routed.pending.held_by)],
+    ["Held by", routed?.pending.held_by && name(topic(routed.pending.held_by))],
     ["Note", source.reason === "" && source.detail && prose(source.detail)],
-    ["Last error", routed?.last_error && prose(routed.last_error)],
+    ["Last error", routed && lastError(routed, now)],
   ];
-  return [html("h2", {}, muted("Source "), source.key), facts(all)];
+  return [html("h2", {}, muted("Source "), name(source.key)), facts(all)];
 }
 
 export function plots(source, { history, now, width }) {
@@ -178,24 +185,25 @@ export function plots(source, { history, now, width }) {
 }
 
 /**
- * The first rows whose text has every word of the filter, and a line that counts them. A number
+ * The first `limit` rows whose text has every word of the filter, and a line that counts them. A number
  * must match in full, so that "3" finds one partition among thousands.
  */
-function bounded(columns, rows, filter, textOf, order = "worst first") {
+function bounded(columns, rows, { filter, limit }, textOf, order = "worst first") {
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = rows.filter((row) => {
     const text = textOf(row).join(" ").toLowerCase();
     return words.every((word) => (/^\d+$/.test(word) ? text.split(/\D+/) : text).includes(word));
   });
-  const shown = matches.slice(0, MAX_ROWS);
+  const shown = matches.slice(0, limit);
   const matching = words.length > 0 ? `, ${count(matches.length)} matching` : "";
   return {
     shown: `${shown.length} of ${count(rows.length)}${matching}, ${order}`,
+    hasMore: shown.length < matches.length,
     rows: shown.length > 0 ? table(columns, shown) : muted("None."),
   };
 }
 
-export function partitions(feeds, filter) {
+export function partitions(feeds, view) {
   const textOf = (it) => [topic(it.upstream), it.partition, it.status, it.reason, it.member];
   return bounded([
     ["Upstream topic", "name", (it) => name(topic(it.upstream))],
@@ -208,12 +216,12 @@ export function partitions(feeds, filter) {
     ["Lag age", "number", (it) => span(it.lag_seconds)],
     ["Headroom (estimate)", "number", (it) => span(it.retention_headroom_seconds)],
     ["Shard", "number", (it) => (it.member ? ["on ", brief(it.member)] : it.shard)],
-    ["Last error", "prose", (it) => prose(it.last_error ?? "")],
-  ], worstPartitions(feeds), filter, textOf);
+    ["Last error", "prose", (it) => lastError(it, view.now)],
+  ], worstPartitions(feeds), view, textOf);
 }
 
 /** The daemon lists the unfinished tables first. */
-export function snapshots(tables, filter) {
+export function snapshots(tables, view) {
   return bounded([
     ["Table", "name", (it) => name(it.table)],
     ["Stage", "", (it) => badge(STAGES[it.stage] ?? "idle", it.stage)],
@@ -223,33 +231,26 @@ export function snapshots(tables, filter) {
     ["Done in (estimate)", "number", (it) => span(it.eta_seconds)],
     ["Condition", "prose", (it) => it.where && name(it.where)],
     ["Blocked by", "prose", (it) => prose(it.detail ?? "")],
-  ], tables, filter, (it) => [it.table, it.stage]);
+  ], tables, view, (it) => [it.table, it.stage]);
 }
 
-/** A closed breaker is no sign of health, because a destination can block its source without failing. */
-function destinationState(row, source) {
-  const blocker = blockingTopic(source);
-  const isBlocker = blocker?.stream === row.stream && blocker.topic === row.topic;
-  const isHeld = row.state !== "ready" && !RESTING_STATES[row.state];
-  const reason = isHeld && [" ", html("code", {}, row.state)];
-  if (isBlocker || (isHeld && row.waiting_groups > 0)) return [badge("bad", "Blocks the source"), reason];
-  if (row.failures > 0 || row.breaker !== "closed") return [badge("warn", "Failing"), reason];
-  if (isHeld) return [badge("warn", "Refused"), reason];
-  if (RESTING_STATES[row.state]) return badge("idle", RESTING_STATES[row.state]);
-  return row.waiting_groups > 0 && source.status !== "Running" ? badge("idle", "Waiting") : badge("good", "Ready");
+/** A state that is no health is the reason why messages are held. */
+function destinationState({ health, state: reason }) {
+  return [badge(...HEALTH[health]), !HEALTH[reason] && [" ", html("code", {}, reason)]];
 }
 
-export function rules(rows, filter) {
+export function rules({ rules: rows, counting_since }, view) {
   return bounded([
     ["Rule", "number", (it) => count(it.rule)],
+    ["When", "name", (it) => (it.when ? html("code", {}, name(it.when)) : muted("always"))],
     ["Action", "name", (it) => name(it.action)],
-    ["Matched", "number", (it) => count(it.messages)],
-  ], rows, filter, (it) => [it.rule, it.action], "in their order");
+    [`Matched in the last ${age(counting_since, view.now)}`, "number", (it) => count(it.messages)],
+  ], rows, view, (it) => [it.rule, it.when, it.action], "in their order");
 }
 
-export function destinations(rows, filter, source) {
+export function destinations(rows, view) {
   const routed = [
-    ["State", "", (row) => destinationState(row, source)],
+    ["State", "", destinationState],
     ["Breaker", "", (row) => BREAKERS[row.breaker] ?? row.breaker],
     ["Trips", "number", (it) => count(it.trips)],
     ["Waiting", "number", (it) => bytes(it.waiting_bytes)],
@@ -261,8 +262,8 @@ export function destinations(rows, filter, source) {
     ["Messages", "number", (it) => count(it.messages)],
     ["Size", "number", (it) => bytes(it.bytes)],
     ["Errors", "number", (it) => count(it.errors)],
-    ["Last error", "prose", (it) => prose(it.last_error)],
-  ], worstDestinations(rows), filter, (it) => [topic(it), it.breaker, it.state]);
+    ["Last error", "prose", (it) => lastError(it, view.now)],
+  ], rows, view, (it) => [topic(it), it.breaker, it.state, it.health]);
 }
 
 export function scope({ member }, sources) {
@@ -288,24 +289,23 @@ export function members(group) {
     return disagrees.length > 0 ? [badge("warn", "Disagrees"), " on ", brief(disagrees.join(", "))]
       : badge(group.has_lease ? "good" : "idle", "Joined");
   };
-  const rest = group.members.length - MAX_MEMBERS;
-  return [table([
+  return table([
     ["Member", "", (it) => [brief(it.name), it.is_self && muted(" this member")]],
     ["State", "", standing],
     ["Units", "number", (it) => count(it.units)],
     ["Version", "", (it) => brief(it.version)],
     ["Admin", "", (it) => (it.admin === null ? muted("–") : brief(it.admin))],
     ["Home", "prose", (it) => brief(it.home)],
-  ], membersOf(group).slice(0, MAX_MEMBERS)), rest > 0 && muted(`${count(rest)} more are in /status.`)];
+  ], membersOf(group));
 }
 
-export function owners(rows, filter) {
+export function owners(rows, view) {
   return bounded([
     ["Owner", "", (it) => (it.owner === null ? badge("warn", "None") : brief(it.owner))],
     ["Source", "", (it) => it.source],
     ["Upstream topic", "name", (it) => (it.topic === null ? muted("–") : brief(it.topic))],
     ["Partitions", "name", (it) => ranges(it.partitions, MAX_RANGES) || muted("–")],
-  ], rows, filter, (it) => [it.owner ?? "none", it.source, it.topic, it.partitions.join(" ")], "by owner");
+  ], rows, view, (it) => [it.owner ?? "none", it.source, it.topic, it.partitions.join(" ")], "by owner");
 }
 
 /** The bytes on the wire since the daemon started, and what gateways have saved. */
@@ -328,12 +328,11 @@ export function clusters(all) {
 /** A section for each cluster that has several nodes. */
 export function nodes({ clusters: all = [], daemon: { now } }) {
   const role = (node) => [node.is_leader && "leader", node.is_used && "used"].filter(Boolean).join(", ");
-  const ago = (time) => `${duration((Date.parse(now) - Date.parse(time)) / 1000)} ago`;
   const columns = [
     ["Node", "", (node) => brief(node.address)],
     ["State", "", (node) => badge(NODE_STATES[node.state] ?? "warn", node.state)],
     ["Role", "", (node) => role(node) || muted("–")],
-    ["Answered", "number", (node) => (node.answered_at ? ago(node.answered_at) : muted("never"))],
+    ["Answered", "number", (node) => (node.answered_at ? `${age(node.answered_at, now)} ago` : muted("never"))],
     ["Note", "prose", (node) => brief(node.detail)],
   ];
   return all.filter((cluster) => cluster.nodes?.length > 0).map((cluster) => html("section", {},

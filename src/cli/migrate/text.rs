@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::{Value, json};
 
+use crate::batch::escape_unprintable;
 use crate::cli::report;
 use crate::ops::check::online::dry_run::TopicDryRun;
 use crate::ops::exit::Exit;
@@ -13,7 +14,7 @@ use crate::ops::migrate::MigrationGoal;
 use crate::ops::migrate::directory::{MigrationDir, SOURCE};
 use crate::ops::migrate::preview::{ClusterFacts, MigrationPreview};
 use crate::ops::migrate::summary::PassSummary;
-use crate::status::advice::{escape_unprintable, shell_word};
+use crate::status::advice::shell_word;
 use crate::status::losses::Loss;
 use crate::status::readiness::{ConcernKind, CutoverReadiness};
 
@@ -31,7 +32,7 @@ pub(super) fn preview(preview: &MigrationPreview, remembered: &[String]) -> Stri
     let mut topics = Vec::from_iter(&preview.plan.topics);
     topics.sort_by_key(|topic| Reverse(topic.stored_bytes));
     let row = |topic: &&TopicDryRun| {
-        let name = escape_unprintable(&topic.name.upstream.to_string());
+        let name = format!("{:#}", topic.name.upstream);
         let [size, to_copy] =
             [topic.stored_bytes, topic.bytes].map(|it| HumanBytes(it).to_string());
         vec![name, size, topic.messages.to_string(), to_copy]

@@ -93,9 +93,7 @@ impl DaemonClient {
 
     pub fn destinations(&self, source: &str) -> Result<Vec<Destination>, Error> {
         let path = format!("/connectors/{}/destinations", segment(source));
-        let mut all: Vec<Destination> = self.parse(&self.read(&path, REQUEST_TIMEOUT)?)?;
-        all.sort_by(|a, b| a.topic.cmp(&b.topic));
-        Ok(all)
+        self.parse(&self.read(&path, REQUEST_TIMEOUT)?)
     }
 
     pub fn history(&self, source: &str) -> Result<History, Error> {

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::model::Report;
+use crate::admin::problems::Conditions;
 
 /// The daemon's time, so many seconds before the report.
 pub fn ago(seconds: u64) -> String {
@@ -11,10 +12,15 @@ pub fn ago(seconds: u64) -> String {
 }
 
 pub fn report(sources: impl IntoIterator<Item = Value>) -> Report {
+    let with_problems = |mut source: Value| {
+        let own = Conditions::default().joined_with(&source, "");
+        source["problems"] = json!(own.problems());
+        source
+    };
     serde_json::from_value(json!({
         "daemon": {"version": "9.0.0", "started_at": ago(3000), "now": ago(0), "newer": 1},
         "shards": [{"shard": 0, "live": true, "io_driver": "epoll", "newer": []}],
-        "sources": Vec::from_iter(sources),
+        "sources": Vec::from_iter(sources.into_iter().map(with_problems)),
         "newer": {},
     }))
     .expect("a report")

@@ -12,10 +12,10 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use super::Error;
+use crate::batch::escape_unprintable;
 use crate::config::{LagUnit, nearest};
 use crate::pg_wire::Lsn;
 use crate::status::Status;
-use crate::status::advice::escape_unprintable;
 use crate::status::reason::{CUT_OVER, PAUSED};
 
 /// One line of text, with its unprintable characters escaped.
@@ -160,6 +160,7 @@ pub(super) struct Source {
     /// Absent if the source does not sync offsets.
     pub consumer_offsets: Option<serde_json::Value>,
     pub totals: Totals,
+    pub problems: Vec<Problem>,
     pub findings: Vec<Finding>,
     /// The unacknowledged losses, oldest first. An older daemon lists them only as outcomes.
     pub losses: Option<Vec<Outcome>>,
@@ -224,10 +225,18 @@ pub(super) struct Totals {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Finding {
-    pub topic: Option<Topic>,
+pub(super) struct Problem {
+    #[serde(flatten)]
+    pub condition: Condition,
+    pub subject: Text,
+    pub count: u64,
     /// Set if it is another member's.
     pub member: Option<Text>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Finding {
     #[serde(flatten)]
     pub condition: Condition,
 }
@@ -298,6 +307,7 @@ pub(super) struct Routing {
     /// The destinations that ack messages before they are on disk.
     pub not_durable: Vec<Topic>,
     pub rules: Vec<Rule>,
+    pub counting_since: Text,
 }
 
 /// A routing rule, with the messages that it has matched.
@@ -305,6 +315,7 @@ pub(super) struct Routing {
 #[serde(default)]
 pub(super) struct Rule {
     pub rule: u64,
+    pub when: Text,
     pub action: Text,
     pub messages: u64,
     /// The messages that it could not read, by the cause.
@@ -381,11 +392,13 @@ pub(super) struct SourceHistory {
 pub(super) struct Destination {
     #[serde(flatten)]
     pub topic: Topic,
+    pub health: Text,
     pub state: Text,
     pub breaker: Text,
     pub messages: u64,
     pub waiting_bytes: u64,
     pub last_error: Text,
+    pub last_error_at: Option<Text>,
 }
 
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
@@ -425,6 +438,7 @@ impl Report {
             source.capture = all.capture;
             source.routed = all.routed;
             source.readiness = all.readiness;
+            source.problems = all.problems;
             source.findings.extend(all.findings);
             source.feeds.extend(all.feeds);
             source.bottleneck = all.bottleneck;
@@ -612,7 +626,7 @@ mod tests {
 
     use super::super::fixture::{mirror, report};
     use super::*;
-    use crate::status::advice::is_unprintable;
+    use crate::batch::is_unprintable;
 
     #[test]
     fn a_name_stays_text_on_one_line() {

@@ -1,32 +1,16 @@
-//! The problems that `status` and `top` show. Each cause appears once, with its remedies, however
-//! many partitions, tasks or sources it stops.
+//! The text of the problems that `status` and `top` show, each with its remedies. The daemon has
+//! reduced the conditions of each source to one problem for each cause.
 
-use std::collections::BTreeMap;
-
-use super::model::{Condition, DeadLetters, Outcome, Report, Source, Text};
+use super::model::{Condition, DeadLetters, Outcome, Problem, Report, Source, Text};
 use super::tables::span;
 use crate::cli::report::without_default_config;
-use crate::status::Status;
 use crate::status::reason::{self, Reason};
 
 #[cfg(test)]
 mod page;
 
-/// Further findings of a source with the same reason are only counted.
-const FINDINGS_PER_REASON: usize = 3;
 /// Older losses of a source are only counted.
 const LOSSES_SHOWN: usize = 10;
-/// These concern a whole server, so every topic and task that uses it reports them.
-const OUTAGES: [Reason; 8] = [
-    reason::UPSTREAM_UNREACHABLE,
-    reason::DESTINATION_UNREACHABLE,
-    reason::UPSTREAM_NO_MAJORITY,
-    reason::DESTINATION_NO_MAJORITY,
-    reason::CLUSTER_TLS_FAILED,
-    reason::LOGIN_REFUSED,
-    reason::UNTESTED_SERVER,
-    reason::UNKNOWN_PROTOCOL,
-];
 
 /// A condition that an operator should know of.
 #[derive(Default)]
@@ -37,14 +21,6 @@ pub(super) struct ShownProblem {
     remedies: Vec<String>,
     /// The server that cannot be reached, if that is the problem.
     unreachable: Option<Text>,
-}
-
-/// The partitions or findings of one source that share a cause.
-struct Affected<'r> {
-    /// The name of the first.
-    subject: String,
-    condition: &'r Condition,
-    count: usize,
 }
 
 /// A hung state disk and the stuck shards, which leave the sources with out-of-date figures.
@@ -93,67 +69,10 @@ pub(super) fn of_all(report: &Report, sources: &[Source]) -> Vec<ShownProblem> {
     all
 }
 
-/// The source's own condition, its findings, and the first partition for each other reason.
+/// The source's problems, and then its outcomes.
 pub(super) fn problems(report: &Report, source: &Source) -> Vec<ShownProblem> {
-    let is_other = |member: &&Text| report.group.as_ref().is_some_and(|own| own.member != **member);
-    let member = source.whole.as_ref().map(|whole| &whole.member).filter(is_other);
-    let mut parts = findings(source);
-    for feeds in feeds(source) {
-        if !parts.iter().any(|known| is_same_cause(known.condition, feeds.condition)) {
-            parts.push(feeds);
-        }
-    }
-    let whole = |subject, condition| Affected { subject: on(subject, member), condition, count: 1 };
-    parts.extend(source.routed().map(|routed| whole(String::new(), &routed.condition)));
-    let own = &source.condition;
-    let is_own = |condition: &Condition| condition.reason == own.reason;
-    if !parts.iter().any(|part| is_own(part.condition) && part.condition.status == own.status) {
-        parts.push(whole(source.subject.to_string(), own));
-    }
-    let has_outage = has_outage(source);
-    parts.retain(|Affected { condition, .. }| {
-        let is_quiet = condition.is(Status::Running) || condition.status.is_empty();
-        let is_empty = is_quiet && condition.reason.is_empty() && condition.detail.is_empty();
-        let repeats_outage = has_outage
-            && (has_reason(condition, reason::OFFSETS_NOT_SYNCED)
-                || has_reason(condition, reason::CONNECTING));
-        !(is_standby(condition) || is_empty || repeats_outage)
-    });
-    parts.sort_by_key(|part| !is_own(part.condition));
-    let shown = parts.iter().map(|part| part.show(report, source));
+    let shown = source.problems.iter().map(|problem| problem.show(report, source));
     shown.chain(outcomes(report, source)).collect()
-}
-
-fn findings(source: &Source) -> Vec<Affected<'_>> {
-    let mut all: Vec<Affected<'_>> = Vec::new();
-    for finding in &source.findings {
-        let condition = &finding.condition;
-        let same_cause = all.iter().position(|known| is_same_cause(known.condition, condition));
-        let mut same_reason =
-            (0..all.len()).filter(|at| all[*at].condition.reason == condition.reason);
-        match same_cause.or_else(|| same_reason.nth(FINDINGS_PER_REASON - 1)) {
-            Some(at) => all[at].count += 1,
-            None => {
-                let topic = finding.topic.as_ref().map(ToString::to_string).unwrap_or_default();
-                let subject = on(topic, finding.member.as_ref());
-                all.push(Affected { subject, condition, count: 1 });
-            }
-        }
-    }
-    all
-}
-
-fn feeds(source: &Source) -> Vec<Affected<'_>> {
-    let mut by_reason = BTreeMap::new();
-    for feed in &source.feeds {
-        let first = || {
-            let subject = format!("{} partition {}", feed.upstream, feed.partition);
-            let subject = on(subject, feed.member.as_ref());
-            Affected { subject, condition: &feed.condition, count: 0 }
-        };
-        by_reason.entry(&feed.condition.reason).or_insert_with(first).count += 1;
-    }
-    by_reason.into_values().collect()
 }
 
 /// The unacknowledged losses, and the other messages that did not reach their destination as
@@ -205,12 +124,6 @@ fn remedies(list: &[Text], advice: &Text) -> Vec<String> {
     list.iter().filter(|text| !text.is_empty()).map(|text| without_default_config(text)).collect()
 }
 
-/// Adds the member to a subject, if it is not the one that was asked.
-fn on(subject: String, member: Option<&Text>) -> String {
-    let Some(member) = member else { return subject };
-    format!("{subject} on member {member}").trim_start().to_owned()
-}
-
 fn has_reason(condition: &Condition, reason: Reason) -> bool {
     *condition.reason == *reason.code
 }
@@ -220,31 +133,21 @@ pub(super) fn is_standby(condition: &Condition) -> bool {
     has_reason(condition, reason::STANDBY)
 }
 
-fn is_outage(condition: &Condition) -> bool {
-    OUTAGES.into_iter().any(|reason| has_reason(condition, reason))
-}
-
 /// Whether the source cannot use one of its servers or clusters.
 pub(super) fn has_outage(source: &Source) -> bool {
-    is_outage(&source.condition)
-        || source.findings.iter().any(|finding| is_outage(&finding.condition))
-        || source.feeds.iter().any(|feed| is_outage(&feed.condition))
+    source.problems.iter().any(|problem| reason::is_outage(&problem.condition.reason))
 }
 
-/// Conditions with different remedies stay apart, because each may name its own topic.
-fn is_same_cause(one: &Condition, other: &Condition) -> bool {
-    let says_same = one.detail == other.detail && one.remedies == other.remedies;
-    one.reason == other.reason && one.status == other.status && (is_outage(one) || says_same)
-}
-
-impl Affected<'_> {
+impl Problem {
     fn show(&self, report: &Report, source: &Source) -> ShownProblem {
-        let Affected { subject, condition, count } = self;
+        let Problem { subject, condition, count, member } = self;
         let mut title = format!("{}: {condition}", source.key);
         title.extend(report.age(&condition.since).map(|age| format!(" for {}", span(age))));
         // An outage stops every partition, but in a group it may concern only one member.
-        if !is_outage(condition) || report.group.is_some() {
-            title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
+        if !reason::is_outage(&condition.reason) || report.group.is_some() {
+            let member = member.as_ref().map(|it| format!(" on member {it}")).unwrap_or_default();
+            let subject = format!("{subject}{member}");
+            title.extend((!subject.is_empty()).then(|| format!(", {}", subject.trim_start())));
             title.extend((*count > 1).then(|| format!(" and {} more", count - 1)));
         }
         let seen = if condition.seen.is_empty() { &condition.detail } else { &condition.seen };

@@ -30,9 +30,7 @@ pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
         error => error,
     })?;
     match &outcome.error {
-        _ if args.json => {
-            report::out(&report::printable_json(&serde_json::from_slice(&body).unwrap_or_default()))
-        }
+        _ if args.json => report::out(String::from_utf8_lossy(&body).trim_end()),
         Some(error) => report::complain(&format!("{}\nnothing was changed", lines(error))),
         None => report::out(&lines(&text(&outcome))),
     }

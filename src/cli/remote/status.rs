@@ -61,7 +61,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
     } else {
         let details = match (key, sources) {
             (Some(key), [source]) if source.feeds.is_empty() => {
-                Some(tables::destinations(&client.destinations(key)?))
+                Some(tables::destinations(&status, &client.destinations(key)?))
             }
             (Some(_), [source]) => Some(tables::partitions(&status, source)),
             _ => None,
@@ -86,7 +86,7 @@ fn json(body: &[u8], key: Option<&str>) -> String {
     if let (Some(key), Some(Value::Array(sources))) = (key, status.get_mut("sources")) {
         sources.retain(|source| source["key"] == key);
     }
-    report::printable_json(&status)
+    status.to_string()
 }
 
 fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> String {
@@ -97,7 +97,8 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
         Some(_) => snapshots::table(sources, MAX_DETAILS),
         None => snapshots::overview(sources),
     };
-    let rules = tables::rules(sources, if details.is_some() { MAX_DETAILS } else { MAX_RULES });
+    let rules =
+        tables::rules(status, sources, if details.is_some() { MAX_DETAILS } else { MAX_RULES });
     let shown = [with_directions(status, sources), tables::backlogs(sources), snapshots, rules];
     let block = |it: TextTable| {
         (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
@@ -282,7 +283,8 @@ dr, logs: Degraded (upstream_unreachable)
             part["lag_bytes"] = 2048.into();
             part["retention_headroom_seconds"] = 90.into();
         }
-        let finding = json!({"status": "Degraded", "reason": "waiting_upstream"});
+        let topic = json!({"stream": "a", "topic": "b"});
+        let finding = json!({"status": "Degraded", "reason": "waiting_upstream", "topic": topic});
         orders["findings"] = vec![finding; 500].into();
         let status = report([orders]);
         let partitions = tables::partitions(&status, &status.sources[0]);
@@ -361,7 +363,7 @@ west     1.00 GiB  1.00 KiB  0 B/s    0 B/s      5.0x   4.00 GiB";
     fn json_keeps_unknown_fields_and_every_name() {
         let kept = json!({"key": "a", "newer": "\u{9b}\u{7f}\u{202e}\n"});
         let body = json!({"sources": [kept, {"key": "b"}]}).to_string();
-        let printed = json(body.as_bytes(), Some("a"));
+        let printed = crate::ops::text::printable(&json(body.as_bytes(), Some("a")));
         assert!(printed.is_ascii() && !printed.contains(char::is_control), "{printed}");
         assert_eq!(printed.parse::<Value>().unwrap(), json!({"sources": [kept]}));
     }

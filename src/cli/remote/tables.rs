@@ -7,7 +7,7 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::gaps;
 use super::lag::{Lag, Unit};
-use super::model::{Backlog, Destination, Feed, Report, Source, Units};
+use super::model::{Backlog, Destination, Feed, Report, Routing, Source, Units};
 use super::problems::is_standby;
 pub(super) use super::problems::{daemon_problems, outcomes, problems};
 use crate::status::Status;
@@ -143,29 +143,35 @@ pub(super) fn partitions(report: &Report, source: &Source) -> TextTable {
     TextTable { head, rows: rows.collect() }
 }
 
-/// Of many destinations, a few that hold messages come first, and then the busiest, so that a
-/// table which is cut short shows both.
+/// The daemon lists the worst destinations first. Of many, only a few of those keep their places
+/// and the busiest follow, so that a table which is cut short shows both.
 fn by_relevance(destinations: &[Destination]) -> Vec<&Destination> {
     const FEW: usize = 10;
     let mut all = Vec::from_iter(destinations);
     if all.len() > 2 * FEW {
-        all.sort_by_key(|it| (it.last_error.is_empty(), it.waiting_bytes == 0));
-        let troubled = |it: &&&Destination| it.waiting_bytes > 0 || !it.last_error.is_empty();
-        let first = all.iter().take(FEW).filter(troubled).count();
+        let is_troubled = |it: &&Destination| it.waiting_bytes > 0 || !it.last_error.is_empty();
+        let first = all[..FEW].iter().rposition(is_troubled).map_or(0, |last| last + 1);
         all[first..].sort_by_key(|it| Reverse(it.messages));
     }
     all
 }
 
-pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
+pub(super) fn destinations(report: &Report, destinations: &[Destination]) -> TextTable {
     let row = |it: &Destination| {
+        let state = match (&*it.health, &*it.state) {
+            (health, state) if health == state || health.is_empty() => state.to_owned(),
+            (health, "ready") => health.to_owned(),
+            (health, state) => format!("{health} ({state})"),
+        };
+        let age = it.last_error_at.as_ref().and_then(|at| report.age(at));
+        let age = age.map(|age| format!("{} ago: ", span(age))).unwrap_or_default();
         vec![
             it.topic.to_string(),
-            it.state.to_string(),
+            state,
             it.breaker.to_string(),
             it.messages.to_string(),
             HumanBytes(it.waiting_bytes).to_string(),
-            it.last_error.to_string(),
+            format!("{age}{}", it.last_error),
         ]
     };
     let head = &["DESTINATION", "STATE", "BREAKER", "MESSAGES", "WAITING", "LAST ERROR"];
@@ -173,23 +179,34 @@ pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
 }
 
 /// The routing rules of these sources, up to `max_rows` of each.
-pub(super) fn rules(sources: &[Source], max_rows: usize) -> TextTable {
+pub(super) fn rules(report: &Report, sources: &[Source], max_rows: usize) -> TextTable {
     let mut rows = Vec::new();
     for source in sources {
-        let rules = source.routed().map_or(&[][..], |routed| &routed.routing.rules);
+        let Some(Routing { rules, counting_since, .. }) = source.routed().map(|it| &it.routing)
+        else {
+            continue;
+        };
+        let period = report.age(counting_since).map(span).unwrap_or_default();
         let key = source.key.to_string();
         rows.extend(rules.iter().take(max_rows).map(|it| {
             let undecided =
                 it.undecided.iter().map(|(cause, n)| format!(", {n} undecided ({cause})"));
             let counts = format!("{}{}", it.messages, String::from_iter(undecided));
-            vec![key.clone(), it.rule.to_string(), it.action.to_string(), counts]
+            vec![
+                key.clone(),
+                it.rule.to_string(),
+                it.action.to_string(),
+                counts,
+                period.clone(),
+                it.when.to_string(),
+            ]
         }));
         if rules.len() > max_rows {
             let more = format!("{} more rules; --json shows all", rules.len() - max_rows);
             rows.push(vec![key, String::new(), more, String::new()]);
         }
     }
-    TextTable { head: &["SOURCE", "RULE", "ACTION", "MATCHED"], rows }
+    TextTable { head: &["SOURCE", "RULE", "ACTION", "MATCHED", "IN THE LAST", "WHEN"], rows }
 }
 
 pub(super) fn shards(report: &Report) -> TextTable {

@@ -196,7 +196,7 @@ fn masked_path(url: &str) -> Option<String> {
 }
 
 /// The value with its references in place. The TOML parser limits the nesting.
-pub(super) fn verbatim(value: &DeValue<'_>) -> ConfigNode {
+pub(in crate::config) fn verbatim(value: &DeValue<'_>) -> ConfigNode {
     match value {
         DeValue::String(text) => ConfigNode::Text(text.to_string()),
         DeValue::Boolean(value) => (*value).into(),

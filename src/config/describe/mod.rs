@@ -20,6 +20,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 pub(crate) use effective::effective;
+pub(super) use effective::verbatim;
 pub(super) use misplaced::TableMap;
 pub(crate) use node::{ConfigNode, NodeEntry, ValueOrigin};
 pub(super) use public_digest::public_digests;

@@ -60,7 +60,7 @@ impl ConfigNode {
     }
 
     /// The value as TOML on one line.
-    pub(super) fn inline(&self) -> String {
+    pub(in crate::config) fn inline(&self) -> String {
         match self {
             ConfigNode::Text(text) => quote(text),
             ConfigNode::Literal(text) => text.clone(),

@@ -145,6 +145,8 @@ pub(crate) struct RuleSet {
     values: Vec<RuleValue>,
     written_rules: usize,
     written_values: usize,
+    /// The `when` of each written rule as the file has it, or empty.
+    pub written_conditions: Vec<String>,
     /// A hash of the written rules, by which a dead letter shows whether they have changed.
     pub fingerprint: u64,
     /// The stream of the written rules that name none.

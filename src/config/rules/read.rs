@@ -8,6 +8,7 @@ use super::{
     Condition, DestinationTemplate, NameTemplate, RoutingValue, Rule, RuleOrigin, RuleSet,
     RuleValue, ValueTest,
 };
+use crate::config::describe;
 use crate::config::reader::{FindingText, Section, short, words};
 use crate::config::sources::{checked_name, iggy_routed, name_problem};
 use crate::config::transforms::{read_all, route_table};
@@ -85,11 +86,17 @@ pub(in crate::config) fn read(section: &Section<'_>, kind: &str) -> Option<RuleS
     Some(RuleSet {
         written_rules: rules.len(),
         written_values: values.len(),
+        written_conditions: tables.iter().map(written_condition).collect(),
         fingerprint: XxHash3_64::oneshot(format!("{rules:?}").as_bytes()),
         default_stream,
         rules,
         values,
     })
+}
+
+fn written_condition(rule: &Section<'_>) -> String {
+    let when = rule.value("when").map(|when| describe::verbatim(when.get_ref()).inline());
+    when.unwrap_or_default()
 }
 
 /// The stream of a rule that names none.

@@ -154,9 +154,9 @@ impl RoutedFeed {
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
         let mut delivery = FeedDelivery::new(ctx, plan, dialer, saved);
         delivery.restore_exactly_once(ctx, offsets.as_ref());
+        let outcomes = &mut delivery.producer.outcomes;
+        outcomes.set_time(ctx.now.wall);
         if let Some(gap) = reset_gap.as_ref().filter(|gap| gap.is_new) {
-            let outcomes = &mut delivery.producer.outcomes;
-            outcomes.set_time(ctx.now.wall);
             outcomes.record((MessageOutcome::Lost, "gap"), 1, || gap.why.clone());
         }
         delivery.restore_tails(ctx.now, saved_tails.as_ref());

@@ -74,6 +74,8 @@ impl Browser {
         let wanted = json!({ "capabilities": { "alwaysMatch": {
             "goog:chromeOptions": options,
             "goog:loggingPrefs": { "browser": "ALL" },
+            // A test makes the certificate of its own daemon.
+            "acceptInsecureCerts": true,
             "timeouts": { "script": LIMIT.as_secs() * 1000 },
             // An alert fails the next command, and with it the test.
             "unhandledPromptBehavior": "dismiss and notify",

@@ -83,7 +83,7 @@ pub fn claims_no_zero_loss_if_the_lag_may_miss_messages(browser: &Browser) {
                     lag_unit: "messages",
                     totals: { failover_loss_seconds: 121, failover_loss_messages: 0 },
                 };
-                const [[standby]] = standbys([source], now);
+                const [standby] = standbys([source], now);
                 return standby.querySelector("dd strong").textContent;
             });
         })()"#,
@@ -98,13 +98,13 @@ pub fn puts_an_unacknowledged_loss_first(browser: &Browser) {
             const { standbys } = await import(new URL("console/standby.js", location));
             const now = "2030-01-01T00:00:00Z";
             const source = {
-                key: "dr", from: "a", to: "b", status: "Error", reason: "diverged", since: now,
-                findings: [], feeds: [], totals: {},
+                key: "dr", from: "a", to: "b", findings: [], feeds: [], totals: {},
+                problems: [{ status: "Error", reason: "diverged", since: now }],
                 readiness: { obstacles: [], warnings: [], checked_at: now },
                 losses: [{ reason: "gap", count: 5, last_at: now, last_cause: "a purge" }],
             };
-            const [articles] = findings({ daemon: { now }, sources: [source] });
-            const [[standby]] = standbys([source], now);
+            const articles = findings({ daemon: { now }, sources: [source] });
+            const [standby] = standbys([source], now);
             const readiness = [...standby.querySelectorAll("dd strong")].at(-1);
             return [...articles.map((it) => it.querySelector("code")), readiness]
                 .map((part) => part.textContent.trim());
@@ -119,11 +119,11 @@ pub fn shows_waiting_dead_letters(browser: &Browser) {
             const { findings } = await import(new URL("console/views.js", location));
             const now = "2030-01-01T00:00:00Z";
             const source = (key, waiting) => ({
-                key, status: "Running", reason: "", since: now, findings: [], feeds: [],
+                key, problems: [],
                 dead_letters: { topic: "s/dead", waiting, expired: 0, exact: true, remedies: [] },
             });
             const sources = [source("shop", 137), source("settled", 0)];
-            const [articles] = findings({ daemon: { now }, sources });
+            const articles = findings({ daemon: { now }, sources });
             return articles.map((it) => it.textContent);
         })()"#,
     );
@@ -137,12 +137,12 @@ pub fn lists_remedies_one_by_one(browser: &Browser) {
         r#"(async () => {
             const { findings } = await import(new URL("console/views.js", location));
             const now = "2030-01-01T00:00:00Z";
-            const source = {
-                key: "a", status: "Error", reason: "diverged", since: now, findings: [], feeds: [],
+            const problem = {
+                status: "Error", reason: "diverged", since: now,
                 detail: "it differs; to do: run `<b>`", seen: "it differs", advice: "run `<b>`",
             };
-            return [source, { ...source, remedies: ["wait", "run `<b>`"] }].map((shown) => {
-                const [[article]] = findings({ daemon: { now }, sources: [shown] });
+            return [problem, { ...problem, remedies: ["wait", "run `<b>`"] }].map((shown) => {
+                const [article] = findings({ daemon: { now }, sources: [{ problems: [shown] }] });
                 const parts = article.querySelectorAll("p + p, li, .step");
                 return [...parts].map((part) => part.textContent);
             });

@@ -5,6 +5,7 @@
 mod browser;
 mod flow;
 mod group;
+mod incident;
 mod picture;
 
 use std::io::{self, BufRead, BufReader, Write};

@@ -79,7 +79,7 @@ impl Screen {
     pub fn details(&self) -> Option<TextTable> {
         let source = self.source()?;
         match &self.destinations {
-            Some((key, all)) if *key == source.key => Some(tables::destinations(all)),
+            Some((key, all)) if *key == source.key => Some(tables::destinations(&self.report, all)),
             _ => (!source.feeds.is_empty()).then(|| tables::partitions(&self.report, source)),
         }
     }
