@@ -306,7 +306,13 @@ impl UpstreamHistory {
     ) {
         let known = self.known_log(checkpoint);
         let by = self.node.observer(conns);
+        let before = self.judge.clone();
         let verdict = self.judge.observe(&known, &Observation::Poll(shown), &by, now);
+        // A log that reaches the position may still be too short for the unsaved copies.
+        let was_short = matches!(before.finding(), Some((Ending::EndFell, _)));
+        if was_short && verdict == Verdict::Continue && checkpoint.may_have_unacked_copies() {
+            self.judge = before;
+        }
         let is_witness = shown.first.map(ShownMessage::identity) == known.witness.message;
         self.ledger.record_position(checkpoint.position());
         self.ledger.observe_reply(shown, known.witness, &by, now);
