@@ -452,6 +452,9 @@ impl Control {
     }
 
     fn handle_message(&self, shard: u16, message: ShardMessage) {
+        if matches!(message, ShardMessage::Removed(_) | ShardMessage::Drained) {
+            self.mirrors.borrow().iter().for_each(|it| it.handle_ended_feeds(self));
+        }
         match message {
             ShardMessage::Status(status) => return self.handle_shard_status(shard, *status),
             ShardMessage::Transfers(transfers) => {
@@ -476,16 +479,7 @@ impl Control {
             }
             ShardMessage::Loss(source, change) => self.handle_loss(&source, *change),
             ShardMessage::Save(save) => self.handle_save(shard, save),
-            ShardMessage::Released(feed) => {
-                self.feeds.borrow_mut().remove(&feed);
-                let unit = self
-                    .mirror_of(feed)
-                    .and_then(|(it, _)| it.handle_released(self.clock.now(), feed));
-                self.group
-                    .iter()
-                    .zip(unit)
-                    .for_each(|(group, unit)| group.handle_unit_stopped(&unit));
-            }
+            ShardMessage::Released(feed) => self.handle_released(feed),
             ShardMessage::Ended(result) => self.handle_ended(shard, result),
             ShardMessage::Drained => self.shards.mark_drained(shard),
             ShardMessage::EnsureDestination { feed } => {
@@ -500,7 +494,7 @@ impl Control {
             }
             ShardMessage::SaveLedger { feed, ledger } => {
                 if let Some((source, _)) = self.mirror_of(feed) {
-                    source.save_ledger(self, feed, ledger);
+                    source.handle_feed_ledger(feed, ledger);
                 }
             }
             ShardMessage::OversizePermitWanted { feed } => {
@@ -518,6 +512,13 @@ impl Control {
             }
         }
         self.wake.notify();
+    }
+
+    fn handle_released(&self, feed: FeedId) {
+        self.feeds.borrow_mut().remove(&feed);
+        let now = self.clock.now();
+        let unit = self.mirror_of(feed).and_then(|(it, _)| it.handle_released(now, feed));
+        self.group.iter().zip(unit).for_each(|(group, unit)| group.handle_unit_stopped(&unit));
     }
 
     fn handle_shard_status(&self, shard: u16, mut status: ShardReport) {

@@ -21,7 +21,7 @@ use super::log::{Crash, VerifiedBatch};
 use super::nodes::Nodes;
 use super::options::TEXT;
 use super::outbox::lock;
-use super::producer::Producer;
+use super::producer::{Producer, decode_header};
 use super::server::{Shared, unix_micros};
 use super::v0_8::OldBehaviour;
 use super::v0_10::Behaviour;
@@ -490,7 +490,20 @@ impl Control {
         Ok(messages_of(&self.records(stream, topic, partition, from, limit)?))
     }
 
-    /// The same messages as the records of a poll's reply, which also have the times of append.
+    /// When the message at `offset` was appended, in microseconds since the Unix epoch, if the
+    /// partition has it or a later one.
+    pub fn appended_at(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        offset: u64,
+    ) -> Result<Option<u64>, ControlError> {
+        let records = self.records(stream, topic, partition, offset, 1)?;
+        Ok(decode_header(&records).map(|(header, _)| header.base_timestamp))
+    }
+
+    /// The messages of [`Control::dump`] as the records of a poll's reply.
     pub(crate) fn records(
         &self,
         stream: &str,

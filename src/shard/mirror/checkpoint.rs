@@ -639,7 +639,7 @@ impl MirrorCheckpoint {
     /// `end`, and records the offsets in between as a gap.
     pub fn skip_as_gap(&mut self, ctx: &Ctx<'_>, to: Move, end: u64) {
         let from = self.state_entry.position;
-        self.reported_gap_messages = to.reported();
+        let reported = to.reported();
         let to = to.to();
         // If the only copied message is missing at the destination, it is not recorded as a gap
         // yet. Only the next append shows whether it was lost or removed by retention.
@@ -650,7 +650,9 @@ impl MirrorCheckpoint {
             // Count only the offsets that no earlier gap has counted. The offset map and the saved
             // gap records each omit some earlier gaps, so both overestimate: take the lower count.
             let outside_gaps = self.count_offsets_outside_gaps(from..to);
-            self.record_gap(gap, self.map.newly_missing(&gap).min(outside_gaps));
+            let count = self.map.newly_missing(&gap).min(outside_gaps);
+            self.reported_gap_messages = reported.min(count);
+            self.record_gap(gap, count);
         }
         self.continue_at(to, end);
     }

@@ -169,10 +169,7 @@ impl Feed {
         // What a cutover leaves behind is reported by that command.
         if self.cutover_pause.is_none() {
             self.parts.upstream.close_ended_logs(&mut self.parts.checkpoint, ctx, self.stage);
-        }
-        // A stop for expired messages names them itself.
-        if self.parts.health.is_error() && !self.parts.health.has_reason(reason::OFFSET_EXPIRED) {
-            self.parts.upstream.history_mut().count_while_stopped(&mut self.parts.checkpoint, ctx);
+            self.parts.count_while_stopped(ctx);
         }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
@@ -317,9 +314,8 @@ impl Feed {
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
         let reason = if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER };
         self.parts.set_status(ctx, reason, "");
-        if self.stage == FeedStage::Paused && ctx.conns.is_up(self.parts.upstream.conn()) {
-            // The ledger needs a comparison of the nodes, which begins once they are known.
-            self.parts.request_roster(ctx, RequestPurpose::UpstreamRoster);
+        if self.stage == FeedStage::Paused {
+            self.parts.learn_upstream_nodes(ctx);
         }
         if self.stage != FeedStage::Paused && !self.parts.destination.writer().is_waiting() {
             self.parts.checkpoint.pause(self.has_resumed());
@@ -664,6 +660,7 @@ impl Feed {
     /// Handles a failed request for a cluster's list of nodes, which another feed on `conn` may
     /// have sent.
     pub fn handle_roster_failure(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, failure: &Failure) {
+        self.parts.upstream.roster_retry_at = ctx.now.mono + self.parts.config.plan.retry_interval;
         if self.stage == FeedStage::Resuming
             && self.resume.awaits_roster()
             && conn == self.parts.destination.conn()

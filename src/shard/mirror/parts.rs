@@ -409,6 +409,24 @@ impl MirrorFeedComponents {
         is_first
     }
 
+    /// Requests upstream's roster for a paused feed. Its ledger needs a comparison of the nodes,
+    /// which begins once they are known.
+    pub fn learn_upstream_nodes(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.now.mono < self.upstream.roster_retry_at {
+            ctx.request_turn_at(Some(self.upstream.roster_retry_at));
+        } else if ctx.conns.is_up(self.upstream.conn()) {
+            self.request_roster(ctx, RequestPurpose::UpstreamRoster);
+        }
+    }
+
+    /// Counts what upstream loses while an error stops the feed. A stop for expired messages names
+    /// them itself.
+    pub fn count_while_stopped(&mut self, ctx: &mut Ctx<'_>) {
+        if self.health.is_error() && !self.health.has_reason(reason::OFFSET_EXPIRED) {
+            self.upstream.history_mut().count_while_stopped(&mut self.checkpoint, ctx);
+        }
+    }
+
     /// Counts a request as answered. Returns false if the feed had abandoned it.
     pub fn end_request(&mut self, waiter: RequestOrigin) -> bool {
         assert!(self.requests_in_flight > 0, "more replies than requests: {:?}", waiter.purpose);

@@ -46,6 +46,8 @@ pub(crate) struct Upstream {
     previous_confirmation: Option<Millis>,
     history: UpstreamHistory,
     pub throttle: Throttle,
+    /// A paused feed does not repeat a failed request for the list of nodes before this time.
+    pub roster_retry_at: Millis,
     /// Whether a lookup on the current connection has shown the expected topic.
     is_topic_verified: bool,
     /// The next recorded gap at or above the reader's cursor; see
@@ -75,6 +77,7 @@ impl Upstream {
             previous_confirmation: None,
             history: UpstreamHistory::new(spec, conn),
             throttle,
+            roster_retry_at: Millis(0),
             is_topic_verified: false,
             next_recorded_gap: None,
         }

@@ -231,6 +231,24 @@ fn a_start_anew_beyond_the_end_of_the_log_is_waited_for() {
 }
 
 #[test]
+fn a_log_that_was_short_during_a_pause_continues_although_its_copies_have_expired() {
+    let mut w = world(1);
+    copy(&mut w, 100);
+    w.tell(pause(true));
+    w.run(2 * SECOND);
+    let log = w.up.core.log("orders", "events", 0).unwrap();
+    let whole = log.clone();
+    log.lose_tail(100);
+    w.run(200 * SECOND);
+    *w.up.core.log("orders", "events", 0).unwrap() = whole;
+    w.down.core.log("orders", "events", 0).unwrap().retain_from(100);
+    w.tell(pause(false));
+    w.write(true, 0, 100, 5);
+    w.until("copied", |w| copied(w, 0, 105));
+    assert_eq!((w.read(false, 0).len(), w.feed(0).epoch), (5, 0));
+}
+
+#[test]
 fn retention_of_the_only_message_is_not_another_history() {
     for killed in [false, true] {
         let mut w = world(1);

@@ -434,6 +434,11 @@ fn an_unread_log_that_was_shorter_meanwhile_is_reported() {
 }
 
 #[test]
+fn a_restore_is_noticed_by_a_reader_without_an_anchor() {
+    [10_557, 12_905].into_iter().for_each(|seed| run_seed(Engine::Routed, seed));
+}
+
+#[test]
 fn an_emptied_log_has_its_witness_once_the_nodes_are_compared() {
     [1031, 1064, 1254].into_iter().for_each(|seed| run_pinned_seed(Engine::Routed, seed));
 }

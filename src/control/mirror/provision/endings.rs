@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::topic::{ProvisionStep, ProvisionedTopic};
-use super::uncopied::{EndedBacklog, UncopiedLogs};
+use super::uncopied::EndedBacklog;
 use super::{NewFeed, Provisioner, Side};
 use crate::config::TopicPlan;
 use crate::iggy_wire::{Polled, TopicInfo, Verify};
@@ -137,7 +137,7 @@ impl Provisioner {
         let Some(topic) = self.topics.get_mut(name) else { return };
         // A cutover reports what it leaves behind, and a skipped copy is not to be copied.
         if topic.is_held || self.is_cut_over || self.rounds.is_skipped(name) {
-            topic.uncopied = UncopiedLogs::default();
+            topic.uncopied.forget_own();
         }
         let has_own_feeds = self.deleted.predecessor(name).is_none();
         let mut is_replaced = false;
@@ -178,7 +178,7 @@ impl Provisioner {
         let is_dormant = self.deleted.has_dormant_feeds(name);
         let is_ahead = topic.uncopied.exceeds(entry.partition, entry.position);
         if !is_dormant && is_ahead {
-            topic.request_own_lookup(topic.round_at);
+            topic.request_own_lookup();
         } else if is_first || entry.upstream_created_at == topic.uncopied.topic_created_at {
             topic.uncopied.ledgers.remove(&entry.partition);
         }

@@ -280,16 +280,17 @@ impl MirrorTask {
         self.feeds.borrow().topic_of(feed)
     }
 
-    /// Takes the ledger of a feed that has no position. The next report of a shard saves it, but
-    /// none may follow if the source is ending.
-    pub(in crate::control) fn save_ledger(&self, control: &Control, feed: FeedId, ledger: Vec<u8>) {
+    /// Takes the ledger of a feed that has no position. The next report of a shard saves it.
+    pub(in crate::control) fn handle_feed_ledger(&self, feed: FeedId, ledger: Vec<u8>) {
         let place = self.feeds.borrow().place_of(feed);
         if let Some((machine, place)) = self.machine.borrow_mut().as_mut().zip(place) {
             machine.handle_feed_ledger(place, ledger);
-            if self.ending.is_set() {
-                self.save_records(control, machine);
-            }
         }
+    }
+
+    /// Saves what the feeds of a shard have sent before they ended, because no report may follow.
+    pub(in crate::control) fn handle_ended_feeds(&self, control: &Control) {
+        self.machine.borrow_mut().iter_mut().for_each(|it| self.save_records(control, it));
     }
 
     /// The provisioner has found a partition.

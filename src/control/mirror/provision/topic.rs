@@ -407,11 +407,11 @@ impl ProvisionedTopic {
             && self.ensuring.is_empty()
     }
 
-    /// Makes the next round begin with a lookup of its own, and by this time if it is periodic.
-    pub fn request_own_lookup(&mut self, at: Millis) {
+    /// Makes the next round begin with a lookup of its own, and at once if it is periodic.
+    pub fn request_own_lookup(&mut self) {
         self.needs_own_lookup = true;
         if self.awaits_periodic_round() {
-            self.due = self.due.min(at);
+            self.due = self.due.min(self.round_at);
         }
     }
 

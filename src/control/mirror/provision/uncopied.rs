@@ -86,6 +86,13 @@ impl UncopiedLogs {
         !self.ledgers.values().any(Ledger::has_later_log)
     }
 
+    /// Forgets all but the ledgers of feeds, which go on sending theirs.
+    pub fn forget_own(&mut self) {
+        let of_feeds = std::mem::take(&mut self.of_feeds);
+        let topic_created_at = if of_feeds.is_empty() { 0 } else { self.topic_created_at };
+        *self = UncopiedLogs { of_feeds, topic_created_at, ..UncopiedLogs::default() };
+    }
+
     /// Takes an end offset from status. After an ending, it may be that of the former log.
     pub fn record_shown_end(&mut self, partition: u32, end: u64) {
         if let Some(ledger) = self.ledgers.get_mut(&partition).filter(|_| self.ended.is_empty()) {

@@ -166,6 +166,14 @@ impl Log {
         self.owed_from = self.owed_from.max(start);
     }
 
+    /// Returns how many of the offsets that a reader has `passed` were reported before. A reader
+    /// that passes them again has gone back to repair the destination, so they count only once.
+    pub fn take_reported(&mut self, passed: Range<u64>) -> u64 {
+        let Range { start, end } = self.reported;
+        self.reported.start = start.max(passed.end.min(end));
+        self.reported.start.saturating_sub(start.max(passed.start))
+    }
+
     /// The owed offsets from `first` on that a log lacks which begins at `start`. Those that a
     /// crash has skipped never had a message.
     pub fn missing_head(&self, first: u64, start: u64) -> Range<u64> {

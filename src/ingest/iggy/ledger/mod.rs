@@ -482,7 +482,9 @@ impl Ledger {
     /// Takes the `end` in the reply to a poll that was tied to the read log.
     pub fn observe_poll(&mut self, end: u64, by: &Observer<'_>, now: Millis) {
         // Nothing ties the first messages of a log to it, so they may be those of the next one.
-        if self.position == 0 && self.is_succeeded() {
+        // After a restore, that log is no newer than the read one.
+        let is_restored = self.balance().has_other_log() && self.has_later_log();
+        if self.position == 0 && (self.is_succeeded() || is_restored && !by.may_show_ended_log()) {
             self.enter_next_log(now);
         }
         let has_left = self.balance().ending.is_some_and(|it| !it.is_purge());

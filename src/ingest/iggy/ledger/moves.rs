@@ -106,8 +106,7 @@ impl Ledger {
     /// Counts the offsets from the position up to `to`, and allows the position to pass them.
     pub fn pass(&mut self, to: u64, why: Passing, now: Millis) -> Move {
         let mut lost = 0;
-        let early = self.read.as_ref().map_or(0..0, |log| log.reported.clone());
-        let reported = early.end.min(to).saturating_sub(early.start.max(self.position));
+        let reported = self.read.as_mut().map_or(0, |log| log.take_reported(self.position..to));
         match why {
             Passing::Start => self.observe_copy_start(to),
             Passing::Recorded => {}

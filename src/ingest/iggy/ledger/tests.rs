@@ -301,3 +301,10 @@ fn damaged_bytes_are_refused_or_give_a_usable_ledger() {
         ledger.begin_reading(CREATED_AT, None, 0, Millis(0));
     }
 }
+
+#[test]
+fn offsets_that_were_reported_early_are_left_out_of_one_gap_only() {
+    let mut log = Log { reported: 100..500, ..Log::new(CREATED_AT, 0, 500) };
+    let left_out = [0..50, 50..300, 300..600, 90..600].map(|passed| log.take_reported(passed));
+    assert_eq!(left_out, [0, 200, 200, 0]);
+}

@@ -128,6 +128,11 @@ impl Judge {
     ) -> Verdict {
         let mut ending = known.compare(seen);
         if let Observation::Poll(shown) = seen {
+            // A node that only trims later than the others explains a start, but no short log.
+            let has_fallen = matches!(ending, Some(Ending::Rewritten(Contradiction::StartFell(_))));
+            if has_fallen && shown.end < known.end && !by.shows_fall(known) {
+                ending = Some(Ending::EndFell);
+            }
             self.confirm_by_poll(ending, Some(shown.from) == known.witness.probe_offset());
         } else {
             ending.take_if(|ending| *ending == Ending::EndFell && by.may_counts_lag);

@@ -370,7 +370,8 @@ impl LogTailComparison {
             let probe = UpstreamProbe { from: Some(end), end, may_have_expired: true, detail };
             return self.judge(checkpoint, history, ctx, probe, ShownLog::new(end, None, log_end));
         }
-        if has_match {
+        // If retention has removed the copies, the saved fingerprint still identifies the log.
+        if has_match || (self.destination_tail.is_empty() && has_last_copied(checkpoint, records)) {
             let known = history.known_log(checkpoint);
             if let Some((probe, shown)) = find_rewrite(&known, end, polled, records) {
                 return self.judge(checkpoint, history, ctx, probe, shown);
@@ -380,10 +381,9 @@ impl LogTailComparison {
                 offset: record.next_offset().min(end) - 1,
                 micros: record.appended_at().0,
             });
-            // Equal messages end no doubt about a log that is too short for the later copies.
-            if !self.is_at_saved_position || self.map.upstream(self.tail.end) <= Some(log_end) {
-                history.handle_read(checkpoint, ctx, log_end, appended);
-            }
+            history.handle_read(checkpoint, ctx, log_end, appended);
+        }
+        if has_match {
             self.found_equal_messages = true;
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));
@@ -580,6 +580,13 @@ fn last_copied_message(checkpoint: &MirrorCheckpoint) -> Option<(u64, Fingerprin
 pub(crate) fn last_message_len(checkpoint: &MirrorCheckpoint) -> u64 {
     let last = checkpoint.state_entry().last.map(|last| last.fingerprint);
     last.map_or(0, |last| u64::from(last.payload_len) + u64::from(last.headers_len))
+}
+
+/// Whether these upstream records have the message that was saved as the last copied one.
+fn has_last_copied(checkpoint: &MirrorCheckpoint, records: &[Record]) -> bool {
+    let Some(saved) = checkpoint.state_entry().last else { return false };
+    let mut messages = records.iter().flat_map(Record::messages);
+    messages.any(|it| it.offset == saved.offset && fingerprint(&it) == saved.fingerprint)
 }
 
 /// Producers may repeat their messages, so the saved one must also be as old as it was. Returns the
