@@ -370,9 +370,9 @@ impl LogTailComparison {
             let probe = UpstreamProbe { from: Some(end), end, may_have_expired: true, detail };
             return self.judge(checkpoint, history, ctx, probe, ShownLog::new(end, None, log_end));
         }
-        // If retention has removed the copies, the saved fingerprint still identifies the log.
-        if has_match || (self.destination_tail.is_empty() && has_last_copied(checkpoint, records)) {
-            let known = history.known_log(checkpoint);
+        let known = history.known_log(checkpoint);
+        // If retention has removed the copies, the saved append time still identifies the log.
+        if has_match || (self.destination_tail.is_empty() && has_known_record(&known, records)) {
             if let Some((probe, shown)) = find_rewrite(&known, end, polled, records) {
                 return self.judge(checkpoint, history, ctx, probe, shown);
             }
@@ -582,11 +582,10 @@ pub(crate) fn last_message_len(checkpoint: &MirrorCheckpoint) -> u64 {
     last.map_or(0, |last| u64::from(last.payload_len) + u64::from(last.headers_len))
 }
 
-/// Whether these upstream records have the message that was saved as the last copied one.
-fn has_last_copied(checkpoint: &MirrorCheckpoint, records: &[Record]) -> bool {
-    let Some(saved) = checkpoint.state_entry().last else { return false };
-    let mut messages = records.iter().flat_map(Record::messages);
-    messages.any(|it| it.offset == saved.offset && fingerprint(&it) == saved.fingerprint)
+/// Whether one of these upstream records has the append time that is known of the copied log.
+fn has_known_record(known: &KnownLog, records: &[Record]) -> bool {
+    let Some(appended) = known.witness.appended else { return false };
+    records.iter().any(|record| record.appended_at().0 == appended.micros)
 }
 
 /// Producers may repeat their messages, so the saved one must also be as old as it was. Returns the
