@@ -3,7 +3,9 @@
 //! `tests/golden/state/<version>/` is such a directory without its locks, and `<version>.json` is
 //! what `state show --json` of that release has printed, without `files`.
 
-mod restored;
+mod release_0_7_0;
+mod release_0_8_0;
+mod servers;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -122,6 +124,42 @@ routing = { stream_template = "shop", topic_template = "{table}" }
 "#,
 };
 
+/// * `dr` has copied ten messages of each topic, and has retired `scratch`. While the destination
+///   was away, it has seen five more messages of `behind`.
+/// * `sorted` has routed three orders by a rule, and has made dead letters of two refunds.
+const V0_8_0: Release = Release {
+    version: "0.8.0",
+    clusters: ["east", "west"],
+    sources: r#"
+[sources.dr]
+kind = "iggy"
+from = "east"
+to = "west"
+include = [{ stream = "live", topic = "*" }]
+discovery_interval = "1s"
+reset_grace = "2s"
+
+[sources.sorted]
+kind = "iggy"
+from = "east"
+to = "west"
+include = [{ stream = "mixed", topic = "events" }]
+require_durable = "warn"
+reset_grace = "2s"
+
+[sources.sorted.routing]
+default_stream = "sorted"
+default_topic = "order"
+rules = [{ stream = "sorted", topic = "{field.kind}" }]
+
+[sources.sorted.routing.admission]
+mode = "allowlist"
+allowlist = [{ stream = "sorted", topic = "order" }, { stream = "sorted", topic = "refund" }]
+on_admission_failure = "dead_letter"
+dead_letter = { stream = "sorted", topic = "dead" }
+"#,
+};
+
 /// A home with the state of a release. Its Postgres server is down.
 struct Upgrade {
     home: Home,
@@ -131,9 +169,7 @@ struct Upgrade {
 impl Upgrade {
     fn new(release: &Release, clusters: [SocketAddr; 2]) -> Upgrade {
         let home = Home::new();
-        for file in fs::read_dir(golden(release.version)).unwrap().map(Result::unwrap) {
-            fs::copy(file.path(), home.state_dir().join(file.file_name())).unwrap();
-        }
+        copy_files(&golden(release.version), &home.state_dir());
         let [postgres, webhooks] = [Port::hold(), Port::hold()];
         let mut text = format!("[daemon]\nstate_dir = {:?}\nshards = 2\n", home.state_dir());
         text += &format!("[admin]\nlisten = '{}'\n", home.admin());
@@ -165,6 +201,12 @@ fn golden(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state").join(name)
 }
 
+fn copy_files(from: &Path, to: &Path) {
+    for file in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), to.join(file.file_name())).unwrap();
+    }
+}
+
 fn source_status(daemon: &Daemon, key: &str) -> Option<Value> {
     daemon.status()?["sources"].as_array()?.iter().find(|it| it["key"] == key).cloned()
 }
@@ -176,6 +218,14 @@ fn await_reason(daemon: &Daemon, source: &str, topic: &TopicName, reason: &str) 
         |feed: &Value| feed["upstream"]["topic"] == *topic.topic && feed["reason"] == reason;
     eventually(limit(), &format!("reason {reason:?} of {topic}"), || {
         when(source_status(daemon, source)?["feeds"].as_array()?.iter().any(is_it))
+    });
+}
+
+#[track_caller]
+fn await_letters(daemon: &Daemon, source: &str, waiting: u64) {
+    eventually(limit(), &format!("{waiting} waiting letters"), || {
+        let count = &source_status(daemon, source)?["dead_letters"];
+        when(count["waiting"] == waiting && count["expired"] == 0 && count["exact"] == true)
     });
 }
 
@@ -232,4 +282,9 @@ fn the_positions_stops_and_watched_tables_of_0_7_0_outlast_a_run() {
     for entry in [fingerprint, "events_2\x000 0"] {
         assert!(String::from_utf8_lossy(&saved).contains(entry), "{entry:?}");
     }
+}
+
+#[test]
+fn the_positions_of_0_8_0_outlast_a_run() {
+    assert_outlasts_a_run(&V0_8_0);
 }

@@ -122,6 +122,16 @@ impl Etcd {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Stores any bytes, which an argument of `etcdctl` cannot hold.
+    pub fn put(&self, key: &str, value: &[u8]) {
+        let file = self.dir.path().join("value");
+        fs::write(&file, value).expect("a file");
+        let mut command = self.command("etcdctl");
+        command.args(["--endpoints", &self.url(), "--command-timeout=60s", "put", key]);
+        let output = command.stdin(File::open(file).expect("a file")).output();
+        assert!(output.is_ok_and(|it| it.status.success()), "etcdctl cannot put {key}");
+    }
+
     /// `[coordination]` for the group `test`.
     pub fn table(&self, lease: &str) -> String {
         format!("[coordination]\netcd = [{:?}]\ngroup = \"test\"\nlease = {lease:?}\n", self.url())
