@@ -578,6 +578,9 @@ impl Feed {
         }
         if reply.is_ok() {
             parts.record_answer(ctx, conn, purpose);
+        } else if parts.destination.staging.has_lost_send(conn, &reply) {
+            // The server may have crashed, although the feed's own connection still seems open.
+            self.resume.handle_conn_down(true);
         }
         let unreachable = ctx.conns.unreachable_primary_cause();
         if let Some(cause) = unreachable.filter(|_| purpose != RequestPurpose::Vote) {

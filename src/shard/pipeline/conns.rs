@@ -118,7 +118,7 @@ pub struct Slot {
     state: SlotState,
     backoff: Backoff,
     /// Whether a dial has failed since the slot was last up.
-    pub(super) has_failed_dial: bool,
+    pub(crate) has_failed_dial: bool,
     /// Feeds that use this slot.
     pub feeds: Vec<FeedId>,
     /// Feeds that send queries here but are assigned to another slot.
@@ -677,7 +677,9 @@ impl Conns {
         let closed_by_us = !cause.is_unintended_close();
         let has_dial_failed = !closed_by_us && matches!(slot.state, SlotState::Dialling);
         slot.has_failed_dial |= has_dial_failed;
-        if let Some(node) = slot.node.as_ref().filter(|_| has_dial_failed) {
+        // A feed that stages is connected to the node already, so this dial says nothing about it.
+        let doubts_node = has_dial_failed && slot.staging_feed().is_none();
+        if let Some(node) = slot.node.as_ref().filter(|_| doubts_node) {
             self.clusters.write_hints(&slot.cluster.key).handle_failed_dial(now, node);
         }
         let proven = matches!(

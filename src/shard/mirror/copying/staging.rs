@@ -80,6 +80,11 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
+    /// Whether `reply` says that `conn` has failed while its completed send was outstanding.
+    pub fn has_lost_send(&self, conn: ConnId, reply: &Result<Reply, Failure>) -> bool {
+        self.sending_conn == Some(conn) && matches!(reply, Err(Failure::Lost | Failure::TimedOut))
+    }
+
     /// Closes all connections, which discards the staged sends. The writer still has their batches.
     pub fn stop(&mut self, feed: FeedId, ctx: &mut Ctx<'_>) {
         self.sending_conn = None;
@@ -103,9 +108,15 @@ impl Staging {
     }
 
     /// When the last connection has closed, the measurements that led to it are outdated too.
+    /// A failed dial pauses the staging, because every ack would otherwise lead to new dials.
     fn forget_closed_conns(&mut self, feed: FeedId, ctx: &Ctx<'_>) {
         let had_conns = !self.conns.is_empty();
-        self.conns.retain(|conn, _| ctx.conns.slot(*conn).staging_feed() == Some(feed));
+        let is_closed = |conn: &ConnId| ctx.conns.slot(*conn).staging_feed() != Some(feed);
+        for (conn, _) in self.conns.extract_if(.., |conn, _| is_closed(conn)) {
+            if ctx.conns.slot(conn).has_failed_dial {
+                self.paused_until = ctx.now.mono + PAUSE_AFTER_FAILURE;
+            }
+        }
         if had_conns && self.conns.is_empty() {
             self.depth = 0;
         }
